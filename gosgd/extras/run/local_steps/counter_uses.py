@@ -1,7 +1,7 @@
 """Static analysis that finds a training loop's step counters, and checks that load balancing cannot break their uses.
 
 With load balancing, step counters and running sums differ between ranks. Four uses of such a value are known to be
-safe: logging it, branching on it only to log, dividing it by another such value, and reducing it over all ranks. Any
+safe: logging it, branching on it only to log, dividing a running sum by a count, and reducing it over all ranks. Any
 other use counts as unsafe. The analysis follows values into the user's functions.
 """
 
@@ -35,6 +35,7 @@ _HARMLESS_CALLS = re.compile(
 )
 """Matches the names of functions that are assumed to have no effect on training."""
 _REDUCE_CALLS = re.compile(r"(.*\.)?(all_)?reduce")
+_SIZES = re.compile(r"len\(.*\)|.*\.(size\(.*\)|numel\(\)|shape\[.*\])|[\w.]*(size|batch)", re.IGNORECASE)
 _CALL_DEPTH = 3
 
 
@@ -127,9 +128,26 @@ class CounterUses:
         return is_read and text(node) in self._values and node.lineno <= self._reduced_at.get(text(node), node.lineno)
 
     def _is_mean(self, node: ast.BinOp) -> bool:
-        """Return whether `node` divides a counter by a different one, like `total / n` but not `n / (n + 9)`."""
+        """Return whether `node` divides a running sum by a counter, like `total / n` but not `samples / horizon`."""
         numerator, denominator = self._counters_in(node.left), self._counters_in(node.right)
-        return isinstance(node.op, ast.Div) and bool(numerator and denominator) and not numerator & denominator
+        is_quotient = isinstance(node.op, ast.Div) and bool(numerator and denominator)
+        return is_quotient and not numerator & denominator and not self._only_counts(node.left, frozenset())
+
+    def _only_counts(self, node: ast.AST, assumed: frozenset[str]) -> bool:
+        """Return whether a value is computed from constants and sizes alone, so that it measures no result."""
+        if isinstance(node, ast.Constant) or text(node) in assumed or _SIZES.fullmatch(text(node)):
+            return True
+        if isinstance(node, ast.BinOp | ast.Tuple):
+            parts = [node.left, node.right] if isinstance(node, ast.BinOp) else node.elts
+            return all(self._only_counts(part, assumed) for part in parts)
+        sources = [
+            one.value
+            for one in walk(self._function)
+            if isinstance(one, ast.Assign | ast.AugAssign) and text(node) in map(text, targets_of(one))
+        ]
+        if not sources:  # an `enumerate` index
+            return any(text(node) in counters_in(one) for one in walk(self._function) if isinstance(one, ast.For))
+        return all(self._only_counts(source, assumed | {text(node)}) for source in sources)
 
     def _counters_in(self, node: ast.AST) -> set[str]:
         if self._is_counter(node) or text(node) in self._lists:

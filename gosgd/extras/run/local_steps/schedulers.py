@@ -77,10 +77,14 @@ class RateWatch:
         self._rates.clear()
 
     def has_changed(self, optimizer: Optimizer) -> bool:
-        """Return whether a learning rate has changed. Tensors are compared by identity to avoid a GPU sync."""
         pairs = zip(self._rates.get(id(optimizer), ()), _rates_of(optimizer), strict=False)
-        return any(old is not new and (isinstance(old, Tensor) or old != new) for old, new in pairs)
+        return any(old != new for old, new in pairs)
 
 
 def _rates_of(optimizer: Optimizer) -> list[Any]:
-    return [group.get("lr") for group in optimizer.param_groups]
+    """Return the learning rates. A GPU tensor stands for its identity and version, as its value would need a sync."""
+    rates = [group.get("lr") for group in optimizer.param_groups]
+    return [
+        (rate.item() if rate.is_cpu else (id(rate), rate._version)) if isinstance(rate, Tensor) else rate
+        for rate in rates
+    ]
