@@ -82,7 +82,7 @@ REPLACED = {
     # ---- suppressing file writes while a restarted script fast-forwards
     "builtins": "open",
     "io": "open",
-    "os": "chdir link mkdir remove rename replace rmdir symlink unlink",
+    "os": "chdir link mkdir open remove rename replace rmdir symlink unlink",
     "safetensors.torch": "serialize_file",
     "shutil": "copyfile rmtree",
     "threading": "excepthook",

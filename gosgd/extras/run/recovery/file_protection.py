@@ -16,6 +16,7 @@ import os
 import shutil
 import stat
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -47,6 +48,22 @@ def keep_working_directories(ranks: Ranks) -> None:
                 original(bytes(ranks.board.get(name) or b"."))
 
 
+class _UnchangedFile(io.FileIO):
+    """A file that is open for reading and writing, but skips changes while `is_protected`."""
+
+    is_protected = True
+    outermost: weakref.ref[Any]  # the script's object, which buffers its writes
+
+    def write(self, data: Any) -> int:
+        if not self.is_protected:
+            return super().write(data)
+        self.seek(size := memoryview(data).nbytes, os.SEEK_CUR)
+        return size
+
+    def truncate(self, size: int | None = None) -> int:
+        return (self.tell() if size is None else size) if self.is_protected else super().truncate(size)
+
+
 class FileProtection:
     """Discards changes to files that this process has not created, until `end` is called.
 
@@ -63,6 +80,9 @@ class FileProtection:
         self._before_new_file = before_new_file
         self._created: set[str] = set()
         self._is_active = True
+        self._unchanged: weakref.WeakSet[_UnchangedFile] = weakref.WeakSet()
+        self._sinks: dict[int, tuple[os.stat_result, str]] = {}  # what each descriptor was, and the file it stands for
+        self._guard(os, "open", self._open_descriptor)
         for module in (builtins, io):
             self._guard(module, "open", self._open)
         for name in ("remove", "unlink", "rmdir"):
@@ -92,6 +112,15 @@ class FileProtection:
         """Let the script write again. Writes to files that it still has open, such as logs, are appended."""
         self._is_active = False
         self._logs.end_discarding()
+        for raw in self._unchanged:
+            if (file := raw.outermost()) is not None and not raw.closed:
+                file.flush()
+            raw.is_protected = False
+        for descriptor, (sink, path) in self._sinks.items():
+            with contextlib.suppress(OSError):  # the script has closed it
+                if os.path.samestat(os.fstat(descriptor), sink):
+                    os.dup2(real := os.open(path, os.O_WRONLY | os.O_APPEND), descriptor, inheritable=False)
+                    os.close(real)
 
     def _is_protected(self, path: Any) -> bool:
         """Return whether a path exists and was not created by this process. A missing path is recorded as created."""
@@ -110,10 +139,41 @@ class FileProtection:
         return stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)
 
     def _open(self, original: Function, file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
+        if "r" in mode and "+" in mode and self._is_protected(file):
+            return self._open_unchanged(file, mode, *arguments, **options)
         changes = "w" in mode or "x" in mode or ("a" in mode and not self._may_append())
         if not changes or options.get("opener") or not self._is_protected(file):
             return original(file, mode, *arguments, **options)
         return self._logs.discard(original, os.fsdecode(file), mode, *arguments, **options)
+
+    def _open_unchanged(
+        self,
+        path: Any,
+        mode: str,
+        buffering: int = -1,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        closefd: bool = True,
+        opener: Any = None,
+    ) -> Any:
+        """Open a file in mode `r+`, with the arguments of `open`. It must be readable, and may be too large to copy."""
+        file: Any
+        file = raw = _UnchangedFile(os.fspath(path), "r+", closefd, opener)
+        if buffering:
+            file = io.BufferedRandom(raw)
+        if "b" not in mode:
+            file = io.TextIOWrapper(file, encoding, errors, newline, line_buffering=buffering == 1)
+        raw.outermost = weakref.ref(file)
+        self._unchanged.add(raw)
+        return file
+
+    def _open_descriptor(self, original: Function, path: Any, flags: int, *arguments: Any, **options: Any) -> Any:
+        if not flags & os.O_TRUNC or flags & os.O_EXCL or not self._is_protected(path):
+            return original(path, flags, *arguments, **options)
+        sink = os.memfd_create("discarded")
+        self._sinks[sink] = os.fstat(sink), os.path.abspath(os.fsdecode(path))
+        return sink
 
     def _save(self, name: str, original: Function, *arguments: Any, **options: Any) -> Any:
         """Call a function that writes to the path in its second argument, `name`, unless that path is protected."""
