@@ -15,43 +15,51 @@ from gosgd.extras.run.state.flat_values import FlatValue
 from gosgd.gossip.weights.tensor_pieces import as_integers, iter_chunks
 
 _FLOATS = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
+_MULTIPLIERS = 0x2545F4914F6CDD1D, 0x5851F42D4C957F2D
+_CHUNK_STRIDE = 1 << 24
 
 
 class Digest(NamedTuple):
     """The checksum of one value, and data for an approximate comparison.
 
-    `total` is the sum of the value's floating-point GPU tensors, and `tolerance` the rounding error allowed in it.
+    `total` is a projection of the value's floating-point GPU tensors, and `tolerance` the rounding error allowed in it.
+    `rest` is the checksum of everything else, which must be equal.
     """
 
     checksum: int
     total: float = 0.0
     tolerance: float = 0.0
+    rest: int = 0
 
     def is_close(self, other: Digest) -> bool:
         """Return whether two values are equal up to rounding, which differs between GPU models."""
-        return self.checksum == other.checksum or abs(self.total - other.total) < self.tolerance
+        is_rounding = self.rest == other.rest and abs(self.total - other.total) < self.tolerance
+        return self.checksum == other.checksum or is_rounding
 
 
 def digests_of(values: Sequence[FlatValue]) -> list[Digest]:
     """Return the digest of each value. This reads all elements, and synchronizes once with each device."""
     checksums = [zlib.crc32(ascii(value.tree).encode()) for value in values]
     totals, tolerances = [0.0] * len(values), [0.0] * len(values)
-    on_devices: dict[torch.device, list[tuple[int, Tensor]]] = defaultdict(list)
+    on_devices: dict[torch.device, list[tuple[int, int, Tensor]]] = defaultdict(list)
     for index, value in enumerate(values):
-        for tensor in value.tensors:
+        for position, tensor in enumerate(value.tensors):
             if tensor.is_cpu:
                 checksums[index] = _crc32(tensor.detach(), checksums[index])
             elif tensor.numel():
-                on_devices[tensor.device].append((index, tensor.detach()))
+                on_devices[tensor.device].append((index, position, tensor.detach()))
+    rests = list(checksums)
     for device, tensors in on_devices.items():
         table = torch.zeros(len(tensors), 4, dtype=torch.float64, device=device)
-        for row, (_, tensor) in zip(table, tensors, strict=True):
-            _write_sums(tensor, row)
-        for (index, tensor), (*bits, total, norm) in zip(tensors, table.tolist(), strict=True):
+        for row, (_, position, tensor) in zip(table, tensors, strict=True):
+            _write_sums(tensor, (position + 1) << 44, row)
+        for (index, _, tensor), (*bits, total, norm) in zip(tensors, table.tolist(), strict=True):
             checksums[index] = zlib.crc32(repr(bits).encode(), checksums[index])
+            if tensor.dtype not in _FLOATS:
+                rests[index] = zlib.crc32(repr(bits).encode(), rests[index])
             totals[index] += total
             tolerances[index] += norm * (1e-5 if tensor.element_size() > 2 else 1e-3)
-    return list(map(Digest, checksums, totals, tolerances))
+    return list(map(Digest, checksums, totals, tolerances, rests))
 
 
 def _crc32(tensor: Tensor, checksum: int) -> int:
@@ -61,15 +69,21 @@ def _crc32(tensor: Tensor, checksum: int) -> int:
     return checksum
 
 
-def _write_sums(tensor: Tensor, row: Tensor) -> None:
-    """Write two checksums of the tensor's bits to `row`, followed by its sum and norm if it is floating-point.
+def _write_sums(tensor: Tensor, seed: int, row: Tensor) -> None:
+    """Write two checksums of the tensor's bits to `row`, followed by a projection and the norm if it is floating-point.
 
-    The integer sums may overflow, because a wider dtype would need a copy. The second, strided sum detects reordering.
+    Each element has its own factor, because plain sums are equal for all one-hot vectors or all distributions.
     """
-    integers = as_integers(tensor).unsqueeze(0)
-    for column, part in enumerate((integers, integers[..., ::3])):
-        total = part.sum(dtype=part.dtype)
-        row[column] = total % 2**52 if total.dtype == torch.int64 else total
+    bits = torch.zeros((), dtype=torch.int64, device=tensor.device)
+    for index, chunk in enumerate(iter_chunks(tensor)):
+        integers = as_integers(chunk).flatten()
+        factors = torch.arange(len(integers), device=tensor.device).add_(seed + index * _CHUNK_STRIDE)
+        for multiplier in _MULTIPLIERS:  # a hash of the position, which unlike random numbers is equal on all GPUs
+            factors.mul_(multiplier).bitwise_xor_(factors >> 29)
+        bits += (integers * (factors | 1)).sum()
+        if tensor.dtype in _FLOATS:
+            dtype = torch.promote_types(tensor.dtype, torch.float32)
+            row[2] += (chunk.flatten().to(dtype) * (factors >> 44).to(dtype)).sum() / 2**19
+    row[0], row[1] = bits >> 32, bits % 2**32
     if tensor.dtype in _FLOATS:
-        dtype = torch.promote_types(tensor.dtype, torch.float32)
-        row[2], row[3] = tensor.sum(dtype=dtype), torch.linalg.vector_norm(tensor, dtype=dtype)
+        row[3] = torch.linalg.vector_norm(tensor, dtype=torch.promote_types(tensor.dtype, torch.float32))
