@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gosgd.extras.run.synchronous.balancing.division import MovedWorkError
 from gosgd.extras.run.synchronous.balancing.ledger import MovedWork, WorkLedger
 from gosgd.extras.run.synchronous.balancing.rows import partner as kinds
 from gosgd.extras.run.synchronous.balancing.rows.batches import Inputs
@@ -130,9 +131,12 @@ class Helper:
                 results.append(self._compute(call, owner, number, inputs, request.deferred))
         except Exception as error:  # the owner rank falls back to the full batch, which re-raises a bug in the script
             self._on_failure(error)
-        has_effect = any([state.undo_changes(), variables.take_back_tensors()])
+        changed = state.undo_changes()
+        has_effect = any([changed, variables.take_back_tensors()])
         is_complete = len(results) == len(request.numbers) and not has_effect
         owner.send(kinds.OUTPUTS, is_complete, results if is_complete else [])
+        if state.is_damaged:
+            raise MovedWorkError(f"the model has begun to change {changed} in its forward pass")
         if is_complete:
             self._offloaded_last_time.add(call.key)
 

@@ -19,7 +19,7 @@ from torch._C._dynamo.eval_frame import set_eval_frame
 from gosgd.extras.run.call_places import place_of
 from gosgd.extras.run.journal.recorder import Unwatched
 from gosgd.extras.run.ranks.ranks import Ranks
-from gosgd.extras.run.synchronous.balancing.division import Division, Transfer
+from gosgd.extras.run.synchronous.balancing.division import Division, MovedWorkError, Transfer
 from gosgd.extras.run.synchronous.balancing.ledger import WorkLedger
 from gosgd.extras.run.synchronous.balancing.rows import partner as kinds
 from gosgd.extras.run.synchronous.balancing.rows.batches import Inputs
@@ -283,6 +283,8 @@ class MovedRows:
     def _serve(self, call: Computation, owner: Partner) -> bool:
         try:
             return self._helper.serve(call, owner)
+        except MovedWorkError:
+            raise
         except Exception as error:
             self._give_up(error)
             return False
