@@ -17,6 +17,7 @@ from multiprocessing.process import BaseProcess
 
 from gosgd.utils.stop_signals import STOP_SIGNALS, handle_stop_signals
 
+_LOADER_MODULES = "torch.utils.data.dataloader", "torchdata.stateful_dataloader.stateful_dataloader"
 _PROCESS_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.fork"})
 
 
@@ -26,7 +27,7 @@ def protect_loader_workers() -> Iterator[None]:
     start = BaseProcess.start
 
     def start_with_signals_blocked(process: BaseProcess) -> None:
-        is_loader = sys._getframe(1).f_globals.get("__name__", "").endswith("dataloader")  # also that of torchdata
+        is_loader = sys._getframe(1).f_globals.get("__name__") in _LOADER_MODULES
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         try:
             # Other processes are blocked at first too, because they may start the fork server that loaders use.
