@@ -22,6 +22,7 @@ class Deviation(TypedDict):
 
     step: int
     reason: str
+    check: NotRequired[str]  # the named check that this event has failed
 
 
 class WorkerCoverage(TypedDict):

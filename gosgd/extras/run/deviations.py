@@ -29,6 +29,11 @@ def warn(reason: str) -> None:
     _log.warning("%s", reason)
 
 
+def warn_of_lost_state(reason: str) -> None:
+    """Like `warn`, for proof that a recovery has not restored the script's state. The job then ends with an error."""
+    _log.warning("%s", reason, extra={"check": "inexact_recovery"})
+
+
 class Deviations(logging.Handler):
     """Collects a job's deviations. Each reason appears once, with the optimizer step at which it first occurred."""
 
@@ -42,7 +47,10 @@ class Deviations(logging.Handler):
         _log.addHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.extend([{"step": self.present_step(), "reason": record.getMessage()}])
+        entry: Deviation = {"step": self.present_step(), "reason": record.getMessage()}
+        if check := getattr(record, "check", None):
+            entry["check"] = check
+        self.extend([entry])
 
     def extend(self, entries: Iterable[Deviation]) -> None:
         """Store deviations on the board, for example those loaded from a checkpoint."""

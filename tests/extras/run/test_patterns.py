@@ -54,7 +54,16 @@ def results(run):
     ("pattern", "fault"), [pytest.param(*case, marks=() if case in IN_CI else pytest.mark.nightly) for case in CASES]
 )
 def test_a_pattern_has_the_bits_of_torchrun_or_a_deviation(run, tmp_path_factory, with_libraries, pattern, fault):
-    options = ["--steps", "equal", "--run-dir", str(run.folder / "run"), "--resume", "auto"]
+    options = [
+        "--steps",
+        "equal",
+        "--run-dir",
+        str(run.folder / "run"),
+        "--resume",
+        "auto",
+        "--allow",
+        "inexact_recovery",
+    ]
     for _ in range(2):  # the second launch resumes the job if the fault shut it down
         if not (run.work / "result-1.pt").exists():
             run.under_gosgd(SCRIPT, [pattern, fault], options=options, method=None)

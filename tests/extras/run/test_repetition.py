@@ -67,7 +67,7 @@ def test_a_script_that_needs_more_than_small_values_is_exact_too(run, check_exac
 
 
 def test_each_line_that_lacks_a_value_is_named(run):
-    train(run, "departs lone_average predictions width=256")
+    train(run, "departs lone_average predictions width=256", code=2)
     named = re.findall(r"warning: after its restart, rank 0 (.*) at \S+repeats.py:\d+ \((.*)\); results", run.output)
     assert named == [
         ("passes different inputs to its model than it did originally", "logits, last_hidden = model(x, hidden)"),
@@ -76,7 +76,8 @@ def test_each_line_that_lacks_a_value_is_named(run):
     ], run.output
     entries = json.loads((run.folder / "run-0/final/summary.json").read_text())["deviations"]
     assert len(entries) >= len(named)
-    assert run.output.splitlines()[-len(entries) :] == [f"  step {one['step']}: {one['reason']}" for one in entries]
+    assert "".join(f"  step {one['step']}: {one['reason']}\n" for one in entries) in run.output
+    assert "inexact_recovery" in run.output.splitlines()[-1]
 
 
 @pytest.mark.parametrize("fault", ["die=60", "die=40 stop"])

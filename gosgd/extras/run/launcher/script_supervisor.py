@@ -16,8 +16,11 @@ from gosgd.launch.errors import INVALID_INPUT, RunFailedError
 from gosgd.launch.supervisor.exit_message import describe_ranks
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import ProcessExit, Supervisor
+from gosgd.utils.checks import Checks
 
 _SHOWN_DEVIATIONS = 10
+_CHECKS_RECOVERIES_SINCE = 13
+"""The first version of the run directory whose jobs fail after an inexact recovery."""
 
 
 class ScriptSupervisor(Supervisor):
@@ -46,6 +49,11 @@ class ScriptSupervisor(Supervisor):
                 lines.append(f"  and {len(entries) - len(lines)} more in {self.plan.directory.summary}")
             with contextlib.suppress(OSError):  # the terminal may have been closed
                 print("deviations (the result may differ from torchrun's):", *lines, sep="\n", file=sys.stderr)
+            failed = next((one for one in entries if "check" in one), None)
+            if code == 0 and failed and self.plan.directory.first_version() >= _CHECKS_RECOVERIES_SINCE:
+                Checks(self.plan.loaded.config.run.allow).fail(
+                    failed["check"], f"the results are saved, but at step {failed['step']}, {failed['reason']}"
+                )
         return code
 
     def _enter_job(self) -> None:

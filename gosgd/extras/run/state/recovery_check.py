@@ -47,7 +47,7 @@ class RecoveryCheck:
             now, before = loss.item(), tensor_of(entry.about, entry.parts[0]).item()
             tolerance = max(_CPU_TOLERANCE if loss.is_cpu else _GPU_TOLERANCE, torch.finfo(loss.dtype).eps)
             if abs(now - before) > tolerance * abs(before):
-                deviations.warn(
+                deviations.warn_of_lost_state(
                     f"rank {rank} has repeated a forward pass and got the loss {now:.7g} instead of {before:.7g}; the"
                     " script has state that was not restored after a restart, so keep such state in a buffer or an"
                     " attribute of a module"
@@ -58,19 +58,19 @@ class RecoveryCheck:
         """Warn about the slots that were not restored exactly, once for each reason."""
         rank, limit = self._ranks.rank, f"{OWN_BYTES // 2**20} MiB"
         if names := [name for name, flaw in flaws.items() if flaw is Flaw.NOT_SHARED]:
-            deviations.warn(
+            deviations.warn_of_lost_state(
                 f"rank {rank} could not restore {describe_slots(names)}, so its recovery is not exact: the value cannot"
                 " be copied from another rank because it may differ between ranks, and the recovery log, which holds"
                 f" at most {limit} of such state, has no current copy"
             )
         if names := [name for name, flaw in flaws.items() if flaw is Flaw.MID_STEP]:
-            deviations.warn(
+            deviations.warn_of_lost_state(
                 f"the script changes {describe_slots(names)} in the middle of a step, so the recovery of rank {rank} is"
                 f" not exact: the value from before the step is not in the recovery log, which holds at most {limit} of"
                 " such state"
             )
         if names := [name for name, flaw in flaws.items() if flaw is Flaw.NO_MODULE]:
-            deviations.warn(
+            deviations.warn_of_lost_state(
                 f"rank {rank} cannot restore the saved {describe_slots(names)}, because the script has no matching"
                 " module; a module outside DDP is identified by the source lines that create it, so do not edit those"
                 " lines before resuming"
@@ -104,7 +104,7 @@ class RecoveryCheck:
         changes = self._state.changes
         names, changes.diverged = changes.diverged, []
         if names and self._checked_step is not None and not self._ranks.is_extra_worker:
-            deviations.warn(
+            deviations.warn_of_lost_state(
                 f"after a recovery, the ranks begin step {self._checked_step} with different values of"
                 f" {describe_slots(names)}; the script has state that was not restored"
             )
