@@ -182,7 +182,7 @@ class Downpour(ServerBased):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the central weights and the updates that this worker has not pushed yet."""
-        state = super().state_dict() | {"server_lr": self.options.server_lr}
+        state = super().state_dict() | {name: getattr(self.options, name) for name in self.options.earlier_values}
         if not (self._joined and self._has_unpushed_updates):
             return state
         if self._marker is not None:
@@ -195,7 +195,7 @@ class Downpour(ServerBased):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, and continue as it began unless this exchange was given other options."""
         state = dict(state)
-        stored = {"server_lr": state.pop("server_lr")} if "server_lr" in state else self.options.earlier_values
+        stored = {name: state.pop(name, earlier) for name, earlier in self.options.earlier_values.items()}
         super().load_state_dict(state)
         kept = {name: value for name, value in stored.items() if name not in self.options.model_fields_set}
         self.options = self.options.model_copy(update=kept)

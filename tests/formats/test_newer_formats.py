@@ -48,7 +48,7 @@ def newer_snapshot(run):
 def newer_trace(run):
     path = run / "trace/1-0.jsonl"
     path.write_text('{"format_version": 17}\nsomething else\n')
-    return path, 3
+    return path, 4
 
 
 def newer_summary(run):
@@ -121,7 +121,7 @@ def test_a_recorder_does_not_overwrite_a_newer_trace():
     run = copy_of("3d812c8/downpour")
     newer_trace(run)
     before = contents(run)
-    with pytest.raises(UserError, match="format version 17, expected at most 3"):
+    with pytest.raises(UserError, match="format version 17, expected at most 4"):
         TraceRecorder(run / "trace", WorkerId(1, 0), False, {}, None)
     assert contents(run) == before
 

@@ -229,7 +229,7 @@ def test_server_is_started_automatically_without_launcher():
     with free_port() as port, reaped([]) as workers:
         for rank in (0, 1):
             place = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "localhost"}
-            make = partial(make_worker, "downpour", {"n_fetch": 1, "n_push": 1}, {"spread": 1.0})
+            make = partial(make_worker, "downpour", {"n_fetch": 1, "n_push": 1, "server_lr": 1}, {"spread": 1.0})
             workers.append(in_new_process(make, rank, MASTER_PORT=str(port), **place))
         answers(workers)
         ask_all(workers, "start")

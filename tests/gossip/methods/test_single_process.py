@@ -98,7 +98,7 @@ def test_downpour_continues_with_the_server_lr_of_its_state_unless_it_is_given_o
     state = first.state_dict()
     first.close()
     if is_from_0_12:
-        del state["server_lr"]
+        del state["server_lr"], state["n_push"]
     resumed = gosgd.build("downpour", make_model("mlp"), n_push=1, **options)
     resumed.load_state_dict(state)
     resumed.start()
@@ -153,7 +153,7 @@ def test_step_raises_after_model_dtype_is_changed(alone, method):
         ("easgd", {"alpha": 0.1, "beta": 0.9}, "got alpha=0.1 and beta=0.9, expected one of them"),
         ("easgd", {"tau": 0}, "tau: got 0"),
         ("easgd", {"mode": "often"}, "mode: got 'often'"),
-        ("easgd", {"server": "thread"}, "server: got 'thread', expected"),
+        ("easgd", {"server": "thread"}, "server was removed"),
         ("downpour", {"n_push": 0}, "n_push: got 0"),
         ("nowhere:Method", {}, "cannot import 'nowhere'"),
     ],
