@@ -238,9 +238,15 @@ def die(self, timeout_s):
     Path("run/checkpoints/worker-2").rename("other_host")
     os.kill(os.getpid(), signal.SIGKILL)
 
+def outlive(self, timeout_s, leave=GoSGD._leave):
+    # Otherwise both could hand their weights to worker 2 first, which would be restarted to write the final model.
+    while not Path("other_host").exists():
+        time.sleep(0.01)
+    return leave(self, timeout_s)
+
 def Network():
-    if os.environ.get("RANK") == "2" and not Path("other_host").exists():
-        GoSGD._leave = die
+    if "RANK" in os.environ and not Path("other_host").exists():
+        GoSGD._leave = die if os.environ["RANK"] == "2" else outlive
     return Observed()
 """
 
