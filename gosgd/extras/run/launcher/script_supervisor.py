@@ -12,6 +12,7 @@ from typing import Any
 
 from gosgd.extras.run.files.job_marks import JobMarks
 from gosgd.extras.run.launcher.script_output import FAILURE, WARNING, ScriptOutput
+from gosgd.extras.run.launcher.script_plan import stored_run
 from gosgd.launch.errors import INVALID_INPUT, RunFailedError
 from gosgd.launch.supervisor.exit_message import describe_ranks
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
@@ -51,7 +52,7 @@ class ScriptSupervisor(Supervisor):
                 print("deviations (the result may differ from torchrun's):", *lines, sep="\n", file=sys.stderr)
             failed = next((one for one in entries if "check" in one), None)
             if code == 0 and failed and self.plan.directory.first_version() >= _CHECKS_RECOVERIES_SINCE:
-                Checks(self.plan.loaded.config.run.allow).fail(
+                Checks(stored_run(self.plan.directory).run.allow).fail(
                     failed["check"], f"the results are saved, but at step {failed['step']}, {failed['reason']}"
                 )
         return code
