@@ -123,7 +123,11 @@ class SimulatedRanks(ranks.Ranks):
     def __init__(self, job, rank):
         self._announced = job.announced
         directory = SimpleNamespace(path=Path(), host=lambda: "host", capacity=job.size, given_up=lambda worker: False)
-        super().__init__(SimpleNamespace(directory=directory, hosts=None, rank=rank, workers=job.size, elastic=False))
+        super().__init__(
+            SimpleNamespace(
+                directory=directory, hosts=None, address="127.0.0.1", rank=rank, workers=job.size, elastic=False
+            )
+        )
         job.announced[rank, self.own.generation] = current()
 
     def is_running(self, rank, status):
