@@ -5,5 +5,5 @@ data: {name: digits, batch_size: 16}
 model: {name: cnn, normalization: batch}
 optimizer: {name: sgd, lr: 0.1, weight_decay: 1e-4, schedule: {name: cosine}}
 exchange: {method: none}
-train: {epochs: 8}
+train: {steps: 712}  # about 32 epochs with four workers
 run: {workers: 4, log_every: 50, eval_every: 100}

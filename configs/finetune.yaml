@@ -11,5 +11,5 @@ optimizer:
   decay: weights
   schedule: {name: cosine, warmup: 10, floor: 0.1}
 exchange: {method: gosgd, rho: auto}
-train: {epochs: 3, sampling: sharded, clip: 1.0}
+train: {epochs: 3, clip: 1.0}
 run: {workers: 2, log_every: 10, eval_every: 200}

@@ -7,5 +7,5 @@ data: {name: image_folder, root: images, size: 256, batch_size: 16, augment: {cr
 model: {name: pretrained, path: microsoft/resnet-50}
 optimizer: {name: adamw, lr: auto, weight_decay: 0.01, decay: weights, schedule: {name: cosine}}
 exchange: {method: gosgd, rho: auto}
-train: {epochs: 5, sampling: sharded}
+train: {epochs: 5}
 run: {workers: 2, log_every: 10, eval_every: 200, eval_samples: 1000}

@@ -12,5 +12,5 @@ optimizer:
   decay: weights
   schedule: {name: cosine, warmup: 1000, floor: 0.1}
 exchange: {method: gosgd, rho: auto}
-train: {steps: 20000, sampling: sharded, grad_accum_steps: 5, clip: 1.0, precision: bf16, compile: true}
+train: {steps: 20000, grad_accum_steps: 5, clip: 1.0, precision: bf16, compile: true}
 run: {workers: 8, log_every: 20, eval_every: 500}

@@ -78,7 +78,7 @@ In most sections, `name` selects a built-in or [custom](../extending/model_and_d
 and the other keys are its options.
 
 An override also removes the settings that conflict with it. For example, `exchange.method=easgd` drops the file's
-GoSGD options, and `train.steps=100` drops its `train.epochs`.
+GoSGD options, and `train.epochs=10` drops its `train.steps`.
 """
 
 

@@ -20,7 +20,9 @@ def main(worker, lr=0.1, global_batch_size=128):
     images, labels = load_digits(return_X_y=True)
     digits = TensorDataset(torch.tensor(images / 16, dtype=torch.float32), torch.tensor(labels))
     train_set, held_out = random_split(digits, [0.8, 0.2])  # the global RNGs are still equal on all workers
-    batches = worker.batches(DataLoader(train_set, global_batch_size // worker.world_size, shuffle=True))
+    batches = worker.batches(
+        DataLoader(train_set, global_batch_size // worker.world_size, shuffle=True), per_process=True
+    )
 
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)).to(worker.device)
     optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)

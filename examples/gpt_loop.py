@@ -32,7 +32,10 @@ class GPT(nn.Module):
 def main(worker, lr=3e-3, width=64, data_file=None):
     text = Path(data_file).read_bytes() if data_file else "".join(topics.values()).encode()
     sequences = torch.tensor(list(text)).unfold(0, CONTEXT + 1, CONTEXT)
-    batches, held_out = worker.batches(sequences[:-100], batch_size=8), sequences[-100:].to(worker.device)
+    batches, held_out = (
+        worker.batches(sequences[:-100], batch_size=8, per_process=False),
+        sequences[-100:].to(worker.device),
+    )
     model = GPT(width).to(worker.device)
     optimizer = torch.optim.AdamW(model.parameters(), lr)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, worker.total_steps)

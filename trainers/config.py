@@ -18,6 +18,7 @@ from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.data import DATA
 from gosgd.trainers.data.base import ImageConfig, split_options
 from gosgd.trainers.data.normalization import GivenStatistics
+from gosgd.trainers.data.sampling.sample_order import Sampling
 from gosgd.trainers.data.text.text_dataset import TextConfig
 from gosgd.trainers.data.text.token_sequences import NextTokenConfig
 from gosgd.trainers.models import MODELS
@@ -36,8 +37,8 @@ class Train(Config):
 
     Attributes:
         steps: training duration in optimizer steps per worker, on average (see `stop`); set this or `epochs`.
-        epochs: training duration in epochs per worker, on average (see `stop`); set this or `steps`. In an epoch
-            of a `loop`, all workers together draw the data once.
+        epochs: training duration in epochs; set this or `steps`. In an epoch, all workers together draw each sample
+            once, unless you change `sampling`.
         stop: `total`: stop after workers x steps in total, so that fast workers make up for stragglers; the learning
             rate schedule, evaluations and checkpoints follow this total. `each`: every worker takes `steps` steps, as
             it always does with synchronous methods or independent models.
@@ -50,8 +51,10 @@ class Train(Config):
             with fixed input shapes, but results are no longer bitwise reproducible.
         profile: steps to record with the PyTorch profiler, into profile/ in the run directory; null: no profiling.
         grad_accum_steps: gradient accumulation: the number of micro-batches per optimizer step.
-        sampling: `independent`: every worker draws from the whole set; `sharded`: each epoch is split among workers;
-            `distributed`: a `loop` gets the batches of a `DistributedSampler`, which is its default with `epochs`.
+        sampling: `once`: the workers divide each epoch, as under DDP, and its last step is padded. `distributed`: the
+            same, but an incomplete last step is dropped. `sharded`: each worker reads one of M fixed shards per epoch.
+            `independent`: each worker shuffles the whole set, as in the thesis; an epoch of the built-in trainer is
+            then one pass of every worker.
         shard: number of FSDP2 processes per worker, for models that do not fit on one GPU. Results differ only through
             batch normalization, dropout and rounding.
         replicate: number of DDP processes per worker; the group exchanges one copy of the weights with other workers.
@@ -83,12 +86,12 @@ class Train(Config):
     channels_last: bool = False
     cudnn_benchmark: bool = False
     profile: ProfileOptions | None = None
-    grad_accum_steps: int = Field(default=1, ge=1)
-    sampling: Literal["independent", "sharded", "distributed"] = "independent"
+    grad_accum_steps: int = Field(default=1, ge=1, le=1_000_000)
+    sampling: Sampling = "once"
     shard: int = Field(default=1, ge=1)
     replicate: int = Field(default=1, ge=1)
     find_unused_parameters: bool = False
-    threads: int = Field(default=1, ge=1)
+    threads: int = Field(default=1, ge=1, le=4096)
     clip: float | None = Field(default=None, gt=0)
     clip_layers: float | None = Field(default=None, gt=0)
     exchange_regularizer_state: bool = False
@@ -209,10 +212,6 @@ class RunConfig(Config):
     @model_validator(mode="after")
     def _check_keys_of_loop(self) -> Self:
         if self.loop is None:
-            if self.train.sampling == "distributed":
-                raise InvalidKeyError(
-                    ("train", "sampling"), "got distributed, expected it only with `loop`; use sharded"
-                )
             return self
         for key, advice in _DONE_BY_LOOP.items():
             section_name, name = key.split(".")
@@ -228,8 +227,6 @@ class RunConfig(Config):
                 "got balanced_sync, expected another method with `loop`, because it has to divide each batch and run"
                 " the backward pass itself; use fully_sync, or `gosgd run`",
             )
-        if self.train.epochs is not None and "sampling" not in self.train.model_fields_set:
-            object.__setattr__(self, "train", self.train.model_copy(update={"sampling": "distributed"}))
         return self
 
     def require_built_in_trainer(self) -> None:

@@ -61,6 +61,12 @@ class JobShards:
                     " global batch; if each worker loads its own shard, set data.partition.name=own and"
                     " exchange.method=fully_sync"
                 )
+            if batches.can_pool:
+                self._job.checks.fail(
+                    "different_training_data",
+                    f"got {mismatch} across the workers, expected the same data on every worker, because each draws"
+                    " only its share; if each loads its own shard, set data.partition.name=own",
+                )
             self._warn(
                 f"the workers have {mismatch}, so an epoch of the job is their mean, {batches.job_epoch:,.1f}; if each"
                 " loads its own shard, set data.partition.name=own"

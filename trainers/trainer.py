@@ -26,6 +26,7 @@ from gosgd.trainers.local_step.device_and_threads import choose_device
 from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
 from gosgd.trainers.run_data import load_pooled_target_scale, load_worker_data
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.shared_batches import check_stream, pool_batches
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.worker.replicated_state import ReplicatedState
@@ -45,6 +46,12 @@ def _assemble(run: RunConfig, directory: RunDirectory, job: Job) -> tuple[Data, 
         model, job = build_sharded_model(run, data, job, device, get_method_traits(run))
     regularizers = regularizer_setup.build(run, model, data)
     return data, WorkerAssembly(run, directory, job, device, model, regularizers, data.batch_size)
+
+
+def _connect_batches(run: RunConfig, job: Job, worker_id: WorkerId, batches: Batches) -> None:
+    pool_batches(run, job, worker_id.generation, batches)
+    if batches.loader_position is not None:
+        check_stream(job, batches.loader_position)
 
 
 class BuiltinRunner:
@@ -71,6 +78,7 @@ class BuiltinRunner:
         data_shards.pool_target_scale()
         batches = worker_batches(run, self.data, assembly.sampler_id, job.workers, shard.index)
         data_shards.sync_epoch_length(batches)
+        _connect_batches(run, job, assembly.sampler_id, batches)
         profile = create_profiler(run, directory, job)
         task = tasks.build(run.task, self.data)
         self.exchange.watches_loads = ":" in run.model.name or not type(task).__module__.startswith("gosgd.")
@@ -151,6 +159,7 @@ def run_ddp_follower(run: RunConfig, directory: RunDirectory, job: Job) -> None:
     leader_message: tuple[tuple[int, int], float | None] = replication.share()
     sampler_id, epoch_batches = leader_message
     batches = worker_batches(run, data, WorkerId(*sampler_id), job.workers, assembly.shard.index)
+    _connect_batches(run, job, WorkerId(*sampler_id), batches)
     if epoch_batches is not None:
         batches.job_epoch = epoch_batches
     load_pooled_target_scale(data, directory)

@@ -5,7 +5,7 @@ data: {name: cifar10, root: data, batch_size: 128, train_samples: 10000, validat
 model: {name: cnn}
 optimizer: {name: sgd, lr: 0.1, momentum: 0.9, weight_decay: 1.0e-4, schedule: {name: cosine, warmup: 78}}
 exchange: {method: none}
-train: {steps: 780}
+train: {steps: 780, sampling: independent}
 run: {workers: 1, eval_every: 0, tensorboard: false}
 tune:
   optimizer.lr: [0.02, 0.03, 0.05, 0.07, 0.1, 0.2]

@@ -116,6 +116,7 @@ def measure(task: str, given: argparse.Namespace, folder: Path) -> list[dict[str
         "data.test_tokens=128",  # the job's own evaluation is not used
         f"train.steps={steps}",
         "train.stop=each",
+        "train.sampling=sharded",
         f"seed={given.seed}",
     ]
     shared = {"task": task, "test_tokens": sum(map(_targets, samples))}

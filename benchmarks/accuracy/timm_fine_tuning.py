@@ -51,6 +51,7 @@ def _job(root: Path, seed: int, given: Namespace) -> LoadedConfig[RunConfig]:
         f"data.augment.flip={'false' if given.paired else 'true'}",
         f"data.batch_size={_BATCH_SIZE}",
         "train.epochs=1",
+        "train.sampling=sharded",
         "run={workers: 1, device: cpu, tensorboard: false, eval_at_start: false}",
     ]
     return load("finetune_images", overrides, RunConfig)

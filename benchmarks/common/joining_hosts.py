@@ -61,7 +61,7 @@ def settings(hidden: list[int], steps: int, sleep_s: float, **exchange: Any) -> 
         "model": {"name": "mlp", "hidden": hidden},
         "optimizer": {"name": f"{__name__}:RecordingSGD", "lr": 0.05, "sleep_s": sleep_s},
         "exchange": {"method": "gosgd", **exchange},
-        "train": {"steps": steps},
+        "train": {"steps": steps, "sampling": "independent"},
         "run": {"eval_every": 0, "checkpoint_every": 0},
     }
 

@@ -22,8 +22,8 @@ Settings = dict[str, Any]
 
 
 def recipe(name: str) -> Settings:
-    """Return the settings of a recipe, as input for `train`."""
-    return load(name, [], RunConfig).data
+    """Return the settings of a recipe, as input for `train`, with the sampling of the published figures."""
+    return load(name, ["train.sampling=independent"], RunConfig).data
 
 
 def train(settings: Settings, workers: int, folder: Path) -> dict[str, Any]:

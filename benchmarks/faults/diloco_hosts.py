@@ -64,7 +64,7 @@ def settings(steps: int, seed: int, hold: Path) -> Settings:
         "model": {"name": "gpt", "layers": 2, "heads": 2, "width": _WIDTH},
         "optimizer": {"name": f"{__spec__.name}:PacedMuon", "lr": 0.016, "hold": str(hold), "schedule": schedule},
         "exchange": {"method": "async_diloco"},
-        "train": {"steps": steps, "clip": 1.0},
+        "train": {"steps": steps, "sampling": "independent", "clip": 1.0},
         "run": {"eval_every": steps // 4, "eval_samples": 64, "checkpoint_every": 0},
     }
 

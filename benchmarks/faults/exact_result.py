@@ -70,7 +70,7 @@ def settings(steps: int, paced: Path) -> Settings:
         "model": {"name": f"{__spec__.name}:Perceptron"},
         "optimizer": {"name": f"{__spec__.name}:PacedAdamW", "lr": 3e-4, "paced": str(paced)},
         "exchange": {"method": "balanced_sync", "silence_s": _SILENCE_S},
-        "train": {"steps": steps, "clip": 1.0},
+        "train": {"steps": steps, "sampling": "independent", "clip": 1.0},
         "run": {"workers": _WORKERS, "eval_every": 0, "checkpoint_every": 200, "restarts": 1000, "tensorboard": False},
     }
 

@@ -282,7 +282,8 @@ def _without_settings(row: Row) -> Row:
 
 
 def _combination(task: Task, measure: str, place: Workplace) -> Combination:
-    text = dump_value(place.located(task, measure))
+    thesis_sampling = {"train": {"sampling": "independent"}}  # with which the stored results were measured
+    text = dump_value(merge_settings(thesis_sampling, place.located(task, measure)))
     document = parse(text, lambda line: place.folder.name)
     return Combination(task.name, validate(place.folder, text, document, RunConfig))
 

@@ -82,7 +82,7 @@ def job(exchange: Settings, workers: int, steps: int) -> Settings:
         "model": {"name": "mlp", "hidden": [_WIDTH]},
         "optimizer": {"name": "sgd", "lr": _LEARNING_RATE},
         "exchange": exchange,
-        "train": {"steps": steps},
+        "train": {"steps": steps, "sampling": "independent"},
         "run": {"workers": workers, "log_every": 1},
     }
 

@@ -4,7 +4,7 @@ name: time_to_accuracy
 data: {name: mnist, batch_size: 16}
 model: {name: mlp, hidden: [64]}
 optimizer: {name: sgd, momentum: 0.9, schedule: {name: cosine, warmup: 16}}
-train: {steps: 256}
+train: {steps: 256, sampling: independent}
 run: {workers: 8, log_every: 64, eval_every: 8, tensorboard: false}
 simulate: {step_time: 100ms, model_size: 100MB, bandwidth: 400Gbit/s, latency: 50us}
 target: accuracy=0.93

@@ -4,7 +4,7 @@ name: cifar10
 data: {name: cifar10, batch_size: 16, balanced: true, augment: {crop: 28, flip: true}, eval_batch_size: 100}
 model: {name: cnn, filters: [16, 16, 32], hidden: [64], normalization: batch}
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, schedule: {name: cosine, warmup: 32}}
-train: {steps: 512, channels_last: true}
+train: {steps: 512, channels_last: true, sampling: independent}
 run: {workers: 8, log_every: 64, eval_every: 16, eval_samples: 2000, tensorboard: false}
 simulate: {step_time: 100ms, model_size: 100MB, bandwidth: 400Gbit/s, latency: 50us}
 target: accuracy=0.55

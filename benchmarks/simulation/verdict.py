@@ -35,7 +35,7 @@ _TOLERANCE = 0.15
 def train(worker: Worker, paced: bool = False) -> None:
     """Predict the next byte of Python's built-in help. With `paced`, each step takes as long as in the simulation."""
     windows = torch.tensor(list("".join(topics.values()).encode())).unfold(0, _CONTEXT + 1, 3)
-    batches, held_out = worker.batches(windows[:-4000], batch_size=32), windows[-4000:]
+    batches, held_out = worker.batches(windows[:-4000], batch_size=32, per_process=False), windows[-4000:]
     model = nn.Sequential(
         nn.Embedding(256, 16), nn.Flatten(), nn.Linear(16 * _CONTEXT, 512), nn.GELU(), nn.Linear(512, 256)
     )
@@ -82,7 +82,7 @@ def main(arguments: list[str] | None = None) -> None:
         "name": "verdict",
         "loop": {"name": "benchmarks.simulation.verdict:train"},
         "exchange": {"method": "async_diloco"},
-        "train": {"steps": args.steps},
+        "train": {"steps": args.steps, "sampling": "independent"},
         "run": {"workers": _HOSTS, "device": "cpu", "tensorboard": False},
         "simulate": _SIMULATE,
     }

@@ -8,6 +8,6 @@ data: {context: 64, batch_size: 8, test_tokens: 32768}
 model: {layers: 2, width: 64}
 optimizer: {lr: 0.032, beta2: 0.99, schedule: {warmup: 60, floor: 0.01}}
 exchange: {method: fully_sync}
-train: {steps: 600}
+train: {steps: 600, sampling: independent}
 run: {workers: 8, log_every: 100, eval_every: 200, eval_samples: null, tensorboard: false}
 simulate: {step_time: 1s, model_size: 500MB}

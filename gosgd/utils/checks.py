@@ -36,6 +36,10 @@ CHECKS = {
     "unexchanged_tensors": "Training changes a parameter that is not exchanged, or never steps the exchange.",
     "unreachable_workers": "Workers of an asynchronous job have started on different hosts, but cannot reach each other"
     " within `exchange.start_timeout_s`.",
+    "different_training_data": "The workers would divide one training set among them, but theirs differ in size.",
+    "same_samples": "The workers of a loop compute identical gradients, so they train on the same samples.",
+    "stream_position": "After a resume, an `IterableDataset` yields other samples than it did before.",
+    "stream_split_twice": "An `IterableDataset` differs between the workers, and gosgd would split it again.",
 }
 """The name of each check, and the situation in which it stops a job."""
 

@@ -108,7 +108,7 @@ own_samples = [(0.0, 0)]
 @pytest.mark.parametrize(
     ("recipe", "override", "section"),
     [
-        ("digits", "train.steps=100", {"steps": 100}),
+        ("digits", "train.epochs=3", {"epochs": 3}),
         ("digits_persyn", "exchange.rho=0.1", {"method": "persyn", "rho": 0.1}),
         ("digits", f"data.name={__name__}:own_samples", {"name": f"{__name__}:own_samples", "batch_size": 16}),
         ("gpt", "optimizer.schedule.name=constant", {"name": "constant", "warmup": 40}),

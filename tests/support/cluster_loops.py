@@ -67,7 +67,7 @@ def unfinished_collective(worker):
 
 def own_loaders(worker, context="fork", persistent=False):
     options = {"batch_size": 2, "num_workers": 1, "multiprocessing_context": context, "persistent_workers": persistent}
-    training, validation = DataLoader(torch.randn(16), **options), DataLoader(torch.randn(6), **options)
+    training, validation = DataLoader(torch.randn(16) + worker.rank, **options), DataLoader(torch.randn(6), **options)
 
     def evaluate(model):
         return {"loss": sum(model(batch.view(-1, 1)).square().mean() for batch in validation)}

@@ -55,7 +55,7 @@ def imitation(worker, lr=0.1, partition=None, stop_at=None, kill_at=None, held_o
     model = network().to(worker.device)
     optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
     scheduler = LambdaLR(optimizer, lambda step: decay(step, worker.total_steps))
-    batches = worker.batches(datasets()[0], batch_size=8, partition=partition)
+    batches = worker.batches(datasets()[0], batch_size=8, partition=partition, per_process=False)
     model = worker.attach(model, optimizer, schedulers=[scheduler], evaluate=held_out_loss)
     for step in worker.steps():
         signal_once(worker, step, stop_at)

@@ -18,7 +18,7 @@ model: {name: 'overshooting:Line'}
 task: {name: 'overshooting:Squares'}
 optimizer: {name: sgd, lr: 0.01}
 exchange: {method: gosgd, rho: 0.5}
-train: {steps: 1000000, monitor: {metric: loss, patience: 3}}
+train: {steps: 1000000, monitor: {metric: loss, patience: 3}, sampling: independent}  # its best step is 40
 run: {workers: 2, log_every: 100, eval_every: 10, tensorboard: false}
 """
 HELD_OUT = torch.linspace(0.2, 0.8, 7)

@@ -54,7 +54,7 @@ def train(worker, step_s=0.02, straggler_s=0.0, data_s=0.0, evaluation_s=0.0, ch
 
     model = nn.Linear(8, width)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    batches = worker.batches(Slow(data_s), batch_size=1)
+    batches = worker.batches(Slow(data_s), batch_size=1, per_process=True)
     model = worker.attach(model, optimizer, evaluate=evaluate, state={"slow": Slow(checkpoint_s)})
     start = None
     for _ in worker.steps():

@@ -51,7 +51,7 @@ def in_epochs(worker, stop_at=None, sampler=False, accumulate=1, declares=True, 
     data, batch_size = regression(44), 8 // worker.world_size // accumulate
     order = DistributedSampler(data, worker.world_size, worker.global_rank) if sampler else None
     loader = DataLoader(data, batch_size, shuffle=not sampler, sampler=order)
-    batches = worker.batches(loader, batches_per_step=accumulate if declares else 1)
+    batches = worker.batches(loader, batches_per_step=accumulate if declares else 1, per_process=True)
     model, optimizer = linear(worker.device)
     decay = lr_scheduler.MultiStepLR(optimizer, [1, 2], 0.5)
     counts = {"events": 0}
@@ -212,7 +212,7 @@ class Unrepeatable(IterableDataset):
 
 def streaming(worker, kind, stop_at=None):
     stream = {"shuffled": Shuffled, "unrepeatable": Unrepeatable}.get(kind, Counting)()
-    batches = worker.batches(stream, batch_size=2)
+    batches = worker.batches(stream, batch_size=2, per_process=False)
     model, optimizer = linear()
     generator = torch.Generator().manual_seed(worker.global_rank)
     state = {"generator": generator} | ({"stream": stream} if kind == "in_state" else {})

@@ -146,7 +146,7 @@ def test_resume_with_regularizers_is_bitwise_identical(source, monkeypatch):
 def test_worker_restarts_in_successive_jobs_use_different_sample_orders(source):
     first = []
     for resume in (False, True):
-        directory, loaded = RunDirectory(source.parent / "run"), load(source, [], RunConfig)
+        directory, loaded = RunDirectory(source.parent / "run"), load(source, ["train.sampling=independent"], RunConfig)
         directory.check(resume)
         directory.prepare(loaded, workers=1)
         job = Job.from_environment()
@@ -346,9 +346,9 @@ def test_global_step_is_preserved_after_losing_worker_checkpoint_and_switching_t
 def test_resume_with_larger_batch_size_preserves_epoch_progress(source, method):
     exchange = f"exchange={METHODS[method]}"
     alone(source, "run", exchange, "train={epochs: 1}")
-    assert position_and_samples(source) == (44, 44 * 32)
+    assert position_and_samples(source) == (45, 45 * 32)
     alone(source, "run", exchange, "train={epochs: 2}", "data.batch_size=64", resume=True)
-    assert position_and_samples(source) == (44, 22 * 64)
+    assert position_and_samples(source) == (46, 23 * 64)
 
 
 def test_added_worker_resumes_iterable_dataset_at_position_of_peers(source):

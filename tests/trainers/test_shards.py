@@ -25,7 +25,7 @@ data: {{name: "{__name__}:one_class", batch_size: 4}}
 model: {{name: mlp, hidden: [8], dropout: 0.1}}
 optimizer: {{name: sgd, lr: 0.3}}
 exchange: {{method: persyn, tau: 2}}
-train: {{epochs: 3}}
+train: {{epochs: 3, sampling: independent}}
 run: {{eval_every: 10, tensorboard: false}}
 """
 OWN = "data.partition.name=own"

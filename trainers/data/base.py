@@ -7,10 +7,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Any, Literal
 
 import torch
 from pydantic import field_validator
+from typing_extensions import NotRequired, TypedDict
 
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field
@@ -21,7 +22,9 @@ from gosgd.trainers.data.batch_parts import BatchSliceLoader
 from gosgd.trainers.data.loader_memory import LoaderQueue
 from gosgd.trainers.data.normalization import GivenStatistics
 from gosgd.trainers.data.preprocessing import Encoding, Preprocessing, TargetScale
+from gosgd.trainers.data.sampling.batch_pool import BatchPool
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
+from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.data.sampling.partitions import AnyPartition, IntArray
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec, Sampling
 from gosgd.utils.errors import UserError
@@ -89,7 +92,10 @@ class DataConfig(SplitConfig):
         " gradient noise",
     )
     loader_workers: int = Field(
-        default=0, ge=0, description="DataLoader workers per training process; 0: load data in the training process"
+        default=0,
+        ge=0,
+        le=1024,
+        description="DataLoader workers per training process; 0: load data in the training process",
     )
 
     @field_validator("normalize", mode="before")
@@ -120,6 +126,7 @@ class CustomData(Custom):
     loader_workers: int | None = Field(
         default=None,
         ge=0,
+        le=1024,
         description="DataLoader workers per training process; null: the DataLoader's num_workers, else 0",
     )
     shard: bool = Field(
@@ -185,6 +192,8 @@ class StreamPosition(TypedDict):
     steps_per_epoch: int | None
     incarnation: int  # the worker's restart count, which is part of the shuffle seed
     samples: int  # batch size, times the number of workers if they shard one IterableDataset
+    pool: NotRequired[list[int]]  # this rank, the size of its `BatchPool`, all claims, and this worker's unused batches
+    loader: NotRequired[dict[str, Any]]  # lets a resume verify the position in a stream
 
 
 BatchWithPosition = tuple[tuple[int, int], Batch]
@@ -199,8 +208,10 @@ class Batches:
         reader: the rank, seed and sampling mode that determine this worker's sample order.
         steps: batches per epoch on this worker; None if unknown.
         parts: number of workers that shard an `IterableDataset` among themselves.
+        is_indexed: whether `start` reads the batches of `reader.positions`, so that workers can share them in a pool.
 
     Attributes:
+        loader_position: checks a stream, and its resume; None for data with random access.
         open_slice_loader: returns a loader for row ranges of a batch that vary between steps, or None if unsupported.
         make_slice_iterator: like `start`, but loads only a fixed range of rows of each batch; None if unsupported.
     """
@@ -212,7 +223,10 @@ class Batches:
         steps: int | None,
         batch_size: int,
         parts: int = 1,
+        is_indexed: bool = False,
     ) -> None:
+        self.can_pool = is_indexed and reader.sampling == "once"
+        self.loader_position: LoaderPosition | None = None
         self.batch_size = batch_size
         self.open_slice_loader: Callable[[], BatchSliceLoader | None] = lambda: None
         self.make_slice_iterator: Callable[..., Iterator[BatchWithPosition]] | None = None
@@ -231,7 +245,17 @@ class Batches:
             self._iterator = self._start(self._sampler_spec, *self._next_position)
         (epoch, position), batch = next(self._iterator)
         self._next_position = (epoch, position + 1)
+        if (pool := self._sampler_spec.pool) is not None:
+            pool.use()
         return batch
+
+    def use_pool(self, pool: BatchPool) -> None:
+        """Take the batches from `pool`. Call this before the first one, and only if `can_pool`."""
+        self._sampler_spec = self._sampler_spec._replace(pool=pool)
+
+    def begin_step(self) -> None:
+        if (pool := self._sampler_spec.pool) is not None:
+            pool.begin_step()
 
     def restrict_to_slice(self, index: int, count: int) -> bool:
         """From now on, load only slice `index` of `count` equal slices of each batch. Return False if unsupported."""
@@ -262,13 +286,20 @@ class Batches:
 
     def state_dict(self) -> StreamPosition:
         epoch, position = self._next_position
-        return {
+        state: StreamPosition = {
             "epoch": epoch,
             "position": position,
             "steps_per_epoch": self._steps_per_epoch,
             "incarnation": self._sampler_spec.incarnation,
             "samples": self._samples_per_step,
         }
+        if (pool := self._sampler_spec.pool) is not None:
+            claimed, unused = pool.state()
+            state["epoch"], state["position"] = divmod(claimed // len(pool.ranks), self.steps_per_epoch)
+            state["pool"] = [pool.rank, len(pool.ranks), claimed, *unused]
+        if self.loader_position is not None and self._sampler_spec.sampling == "once":
+            state["loader"] = self.loader_position.checksum_state()
+        return state
 
     def load_state_dict(self, state: StreamPosition) -> None:
         """Resume from a saved position, even if the batch size or world size has changed.
@@ -287,15 +318,32 @@ class Batches:
         self._sampler_spec = self._sampler_spec._replace(
             incarnation=state.get("incarnation", self._sampler_spec.incarnation)
         )
+        if self.loader_position is not None:
+            self.loader_position.load_state_dict(state.get("loader", {}))
+        if (pool := self._sampler_spec.pool) is not None:
+            rank, workers, claimed, *unused = state.get("pool", [0, 0, 0])
+            if (workers, old_length) == (len(pool.ranks), new_length):
+                pool.restore(claimed, unused if rank == pool.rank else ())
+            else:
+                epoch, position = self._next_position
+                pool.restore((epoch * new_length + position) * len(pool.ranks))
 
     def join(self, step: int) -> None:
-        """Start a late-joining worker at batch `step` if the dataset has no length, to avoid repeating early data."""
-        if self._steps_per_epoch is None and self._next_position == (0, 0):
+        """Start a restarted or late worker at batch `step`, if it would otherwise repeat the job's first batches."""
+        if self._next_position != (0, 0):
+            return
+        spec = self._sampler_spec
+        if self._steps_per_epoch is None:
             self._next_position = (0, step)
+        elif spec.sampling == "once" and spec.started_late:
+            self._next_position = divmod(step, self._steps_per_epoch)
+            if spec.pool is not None and not spec.pool.state()[0]:  # the whole host has restarted
+                spec.pool.restore(step * len(spec.pool.ranks))
 
     def position_of(self, index: int) -> StreamPosition:
         """Return the `state_dict()` that this iterator would have after `index` batches, counted across epochs."""
         state = self.state_dict()
+        state.pop("loader", None)
         state["epoch"], state["position"] = (
             divmod(index, self._steps_per_epoch) if self._steps_per_epoch else (0, index)
         )
@@ -360,14 +408,16 @@ class Data(ABC):
         seed: int,
         incarnation: int = 0,
         sampling: Sampling = "independent",
+        batches_per_step: int = 1,
     ) -> Batches:
         """Return an infinite iterator over the training batches of worker `rank`, whose restart count is `incarnation`.
 
         Raises:
             UserError: the worker has fewer samples per epoch than one batch.
         """
-        batches = self._batches(SamplerSpec(rank, world_size, seed, incarnation, sampling))
-        batches.open_slice_loader = lambda: self.batch_parts(seed)
+        reader = SamplerSpec(rank, world_size, seed, incarnation, sampling, batches_per_step)
+        batches = self._batches(reader)
+        batches.open_slice_loader = lambda: self.batch_parts(seed, sampling)
         return batches
 
     def encoding(self) -> Encoding:
@@ -416,7 +466,7 @@ class Data(ABC):
         """Return a copy that trains only on the given samples. Datasets with a `train_size` must implement this."""
         raise NotImplementedError
 
-    def batch_parts(self, seed: int) -> BatchSliceLoader | None:
+    def batch_parts(self, seed: int, sampling: Sampling = "independent") -> BatchSliceLoader | None:
         """Return a loader that reads only a worker's rows of each global batch, or None to load whole batches."""
         return None
 

@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import tee
 from typing import Any
 
 import torch
@@ -43,7 +44,7 @@ from gosgd.trainers.data.preprocessing import ImageFormat, Preprocessing
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.partitions import IntArray
-from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
+from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec, Sampling, sample_order
 from gosgd.trainers.data.sampling.samples import (
     GPU_SAMPLES_PROBLEM,
     DatasetSource,
@@ -148,7 +149,8 @@ class MapStyleData(Data):
         return data
 
     def _batches(self, reader: SamplerSpec) -> Batches:
-        batches = Batches(self._iter_training_batches, reader, self._sample_order(reader).steps, self.batch_size)
+        steps = self._sample_order(reader).steps
+        batches = Batches(self._iter_training_batches, reader, steps, self.batch_size, is_indexed=True)
         # Let a process decode only its own rows of a batch of image files. A user's Dataset always loads whole batches,
         # because the results of its random transforms would otherwise depend on how the batch is divided.
         if isinstance(self._train, DatasetSource) and isinstance(self._train.dataset, ImageFiles):
@@ -156,22 +158,24 @@ class MapStyleData(Data):
         return batches
 
     def _sample_order(self, sampler_spec: SamplerSpec) -> SampleOrder:
-        return SampleOrder(len(self._train), self.batch_size, sampler_spec, self._stratify_labels)
+        return sample_order(len(self._train), self.batch_size, sampler_spec, self._stratify_labels)
 
     def _iter_training_batches(
         self, reader: SamplerSpec, epoch: int, position: int, part: range | None = None
     ) -> Iterator[BatchWithPosition]:
         order = self._sample_order(reader)
         batches = TrainingBatches(self._train, self._crops, order, part)
-        raw_batches = self._load_to_device(self._train, batches, order.positions(epoch, position), self.loader_workers)
-        for batch_position, raw_batch in zip(order.positions(epoch, position), raw_batches, strict=True):
+        positions, keys = tee(reader.positions(order.steps, epoch, position))
+        raw_batches = self._load_to_device(self._train, batches, keys, self.loader_workers)
+        for batch_position, raw_batch in zip(positions, raw_batches, strict=True):
             yield batch_position, map_input_tensor(self._scale, raw_batch)
 
-    def batch_parts(self, seed: int) -> BatchSliceLoader | None:
+    def batch_parts(self, seed: int, sampling: Sampling = "independent") -> BatchSliceLoader | None:
         """Return a loader that reads only a worker's rows of each global batch; None if the data is already in RAM."""
         if not isinstance(self._train, DatasetSource):
             return None
-        batches = TrainingBatchSlices(self._train, self._crops, self._sample_order(SamplerSpec(0, 1, seed)))
+        reader = SamplerSpec(0, 1, seed, sampling="independent" if sampling == "sharded" else sampling)
+        batches = TrainingBatchSlices(self._train, self._crops, self._sample_order(reader))
 
         def prefetch_slices(keys: Iterator[BatchSliceKey]) -> Iterator[Batch]:
             for raw_batch in self._load_to_device(self._train, batches, keys, self.loader_workers):
@@ -301,8 +305,8 @@ class TrainingBatches:
                 self._crop_params = self._crops.draw(len(self._indices), self.order.augmentation_rng(epoch)).to(device)
         if get_worker_info() is not None:
             seed_cpu(self.order.loading_seed(epoch, position) + start)
-        batch_size = self.order.batch_size
-        batch_slice = slice(position * batch_size + start, position * batch_size + stop)
+        rows = self.order.batch(position)[start:stop]
+        batch_slice = slice(rows.start, rows.stop)
         indices = self._indices[batch_slice]
         if not self._crops.random:
             return self._source[indices]

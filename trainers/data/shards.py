@@ -51,7 +51,7 @@ def shard_batches(data: Data, partition: AnyPartition, sampler_spec: SamplerSpec
     An epoch is measured by the mean shard size over all workers. If each worker loads its own shard
     (`data.partition=own`), the local shard's size is used until the workers have exchanged their sizes.
     """
-    rank, workers, seed, incarnation, _ = sampler_spec
+    rank, workers, seed, incarnation, *_ = sampler_spec
     if isinstance(partition, OwnConfig) and data.train_size() is None:
         return data.batches(rank=rank, world_size=workers, seed=seed, incarnation=incarnation)
     shards = shard_indices(data, partition, workers, seed)

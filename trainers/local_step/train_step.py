@@ -143,6 +143,9 @@ class LocalTrainer(TrainingState):
     def seek(self, global_step: int) -> None:
         self.batches.join(global_step * self.run.train.grad_accum_steps)
 
+    def claim_batches(self) -> None:
+        self.batches.begin_step()
+
     def record_to(self, recorder: Recorder, averages_gradients: bool) -> None:
         self._data_wait.recorder, self._waits_for_gradients = recorder, averages_gradients
 
@@ -491,7 +494,12 @@ def training_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: i
     if partition is not None:
         return shard_batches(data, partition, SamplerSpec(rank, workers, run.seed, generation))
     return data.batches(
-        rank=rank, world_size=workers, seed=run.seed, incarnation=generation, sampling=run.train.sampling
+        rank=rank,
+        world_size=workers,
+        seed=run.seed,
+        incarnation=generation,
+        sampling=run.train.sampling,
+        batches_per_step=run.train.grad_accum_steps,
     )
 
 

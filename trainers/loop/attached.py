@@ -37,6 +37,7 @@ from gosgd.trainers.loop.evaluator import DeriveMetrics, LoopEvaluator, check_ar
 from gosgd.trainers.loop.gradient_sync import GradientSync
 from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids
 from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
+from gosgd.trainers.shared_batches import pool_batches
 from gosgd.trainers.torch_settings.rng_state import seed_process
 from gosgd.trainers.worker.services import WorkerServices
 from gosgd.trainers.worker_assembly import WorkerAssembly, create_profiler
@@ -212,7 +213,7 @@ class AttachedLoop:
         self._fix_duration()
         self._find_untrained()
         self._checks = LoopChecks(context, self.exchange, self._flat, self._assembly.shard, self.state)
-        if run.train.sampling != "independent" and not context.batches:
+        if run.train.sampling not in ("once", "independent") and not context.batches:
             raise UserError("got train.sampling for a loop without worker.batches, expected no such key; remove it")
         generation = self._assembly.sampler_id.generation
         if self._watch is not None:
@@ -222,8 +223,11 @@ class AttachedLoop:
         seed_process(run.seed, context.job.rank, generation, self._assembly.shard.index)
         if context.batches and run.simulate is None:  # loading takes no simulated time
             self.state.data_wait = DataWaitTimer(context.device, None if self.exchange is None else _LOADING_ADVICE)
-        for batches in context.batches:
+        job = context.job if self.exchange is None else self.exchange.job
+        for index, batches in enumerate(context.batches):
             batches.start(generation)
+            if not batches.drawn_early:
+                pool_batches(run, job, generation, batches.stream, index)
             if self.state.data_wait is not None:
                 batches.measure_wait = self.state.data_wait.measure
         if self.exchange is None:
@@ -305,11 +309,13 @@ class AttachedLoop:
         if self._watch is not None and not self._has_own_collectives and self._watch.count_own_collectives():
             self._report_own_collectives()
         if self.state.iterations == 1 and self.exchange is not None and context.job.local_rank == 0:
-            is_counted = context.batches and (progress.uses_epochs or context.run.train.sampling == "distributed")
+            is_counted = context.batches and (
+                progress.uses_epochs or context.run.train.sampling in ("once", "distributed")
+            )
             context.directory.update_env_file(
                 samples_per_step=self.state.samples_per_step,
                 steps_per_epoch=context.batches[0].steps_per_epoch if is_counted else None,
-                reads_world_size=context.sizing.reads_world_size,
+                reads_world_size=progress.uses_world_size,
             )
         if self.gradient_sync is None:
             return

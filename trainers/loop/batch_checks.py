@@ -1,4 +1,4 @@
-"""Warns if a loop trains on another global batch than it seems to expect, or on the same samples in all processes."""
+"""Checks that a loop's global batch is unambiguous, and that its processes train on different samples."""
 
 from __future__ import annotations
 
@@ -16,54 +16,34 @@ from torch.utils.data import DataLoader
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.gathering import gather, share_with_neighbors
 from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.trainers.checkpoints.selection import peek_newest_states
 from gosgd.trainers.loop.batches import LoopBatches
+from gosgd.trainers.loop.context import LoopContext
+from gosgd.trainers.loop.user_state import decode
 from gosgd.trainers.torch_settings.rng_state import comparable_rng_states
+from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 
 
-class BatchSizing:
-    """Infers whether a replicated loop sizes its batches per worker or, as under torchrun, per process.
-
-    A loop that divides by `workers` means the first, and one that divides by `world_size` the second.
-    """
-
-    def __init__(self, workers: int, replicas: int) -> None:
-        self._workers, self._replicas = workers, replicas
-        self._reads: list[str] = []
-        self._guesses: list[tuple[bool, int, bool]] = []
-
-    def note_read(self, name: str) -> None:
-        if name not in self._reads:
-            self._reads.append(name)
-
-    @property
-    def reads_world_size(self) -> bool:
-        return "world_size" in self._reads
-
-    def guess_per_process(self, is_loader: bool) -> bool:
-        is_per_process = self._reads[-1:] == ["world_size"]
-        self._guesses.append((is_per_process, len(self._reads), is_loader))
-        return is_per_process
-
-    def check_guesses(self) -> None:
-        """Warn unless the loop had read exactly one size before `batches`, or shows no sign of a DDP script."""
-        for is_per_process, earlier_reads, is_loader in self._guesses if self._replicas > 1 else ():
-            if earlier_reads != 1 and (self.reads_world_size or is_loader):
-                _log.warning(
-                    "worker.batches takes batch_size as that of each %s, so the global batch is %d times batch_size;"
-                    " pass per_process=True or False to say which the loop means",
-                    "process" if is_per_process else "worker",
-                    self._workers * (self._replicas if is_per_process else 1),
-                )
-
-    def check_own_loader(self) -> None:
-        if self._replicas > 1 and not self.reads_world_size:
-            _log.warning(
-                "with train.replicate = %d, each process draws its own batch, so the global batch is %d times the"
-                " loop's batch size, not %d times; divide it by worker.world_size, or use worker.batches",
-                *(self._replicas, self._workers * self._replicas, self._workers),
-            )
+def infer_per_process(context: LoopContext, batch_size: int) -> bool:
+    """Return the `per_process` that a call of `worker.batches` has omitted, or raise `UserError` if it is ambiguous."""
+    replicas, workers, index = context.run.train.replicate, context.job.workers, len(context.batches)
+    if replicas == 1:
+        return False
+    jobs = reversed(range(context.directory.job_number() + 1))
+    states = next(filter(None, (peek_newest_states(context.directory.checkpoints, job) for job in jobs)), {})
+    for state in (checkpoint["local"] for checkpoint in states.values()):  # a run keeps the batch that it began with
+        if len(state.get("processes", ())) == replicas - 1 and index < len(state["batches"]):
+            loader = state["loaders"][index] if "loaders" in state else None
+            saved_size = decode(loader)["reader"][3] if loader else state["batches"][index]["samples"]
+            if saved_size in (batch_size, batch_size * replicas):
+                return bool(saved_size != batch_size)
+    raise UserError(
+        f"worker.batches: got no per_process, expected True or False with train.replicate = {replicas}; pass"
+        f" per_process=True if each process draws the whole batch size, as under torchrun ({workers * replicas} batches"
+        f" per step), or per_process=False if the processes of a worker split it ({workers} per step)"
+    )
 
 
 def agree_on_epoch(job: Job, batches: LoopBatches, needs_all: bool) -> int | None:
@@ -74,7 +54,14 @@ def agree_on_epoch(job: Job, batches: LoopBatches, needs_all: bool) -> int | Non
     if needs_all and len(lengths) < job.workers:
         raise TimeoutError(f"{job.workers - len(lengths)} of {job.workers} workers have not loaded their data in time")
     mean = round(fmean(lengths))
-    if min(lengths) < max(lengths) and not batches.is_partitioned:
+    if min(lengths) < max(lengths) and batches.stream.can_pool:
+        job.checks.fail(
+            "different_training_data",
+            f"got epochs of {min(lengths)} to {max(lengths)} steps across the workers, expected the same data on every"
+            ' worker, because each draws only its share; if each loads its own shard, pass partition={"name": "own"} to'
+            " worker.batches",
+        )
+    elif min(lengths) < max(lengths) and not batches.is_partitioned:
         _log.warning(
             "the workers have epochs of %d to %d steps, so an epoch of the job is their mean, %d; if each loads its own"
             ' shard, pass partition={"name": "own"} to worker.batches',
@@ -94,7 +81,9 @@ def warn_of_own_data_loader() -> None:
 
 
 class GradientComparison:
-    """Warns if this process's first gradient, before any all-reduce, equals that of another one.
+    """Stops the job if this process's first gradient, before any all-reduce, equals that of another one.
+
+    A gradient whose elements are all equal proves nothing, because it need not come from samples.
 
     A loop that prefetches has drawn its first batch while the global RNGs were still equal. So if the first iteration
     draws random numbers, the second one decides.
@@ -116,11 +105,15 @@ class GradientComparison:
             return
         self.has_updated = False
         norms: dict[int, Tensor] = {}
+        extremes: list[Tensor] = []
         rng_states = comparable_rng_states(self._parameters[0].device)
 
         def record(index: int, gradient: Tensor | None) -> None:
             if gradient is not None and index not in norms and not self.has_updated:
                 norms[index] = gradient.detach().float().norm()
+                values = gradient.coalesce().values() if gradient.is_sparse else gradient
+                if values.numel():
+                    extremes.extend(values.detach().abs().aminmax())
 
         with contextlib.ExitStack() as hooks:
             for index, parameter in enumerate(self._parameters):
@@ -129,7 +122,8 @@ class GradientComparison:
             yield
         has_drawn = any(self._shard.sum(rng_states != comparable_rng_states(self._parameters[0].device)))
         if self._iterations == 2 or not has_drawn:
-            self._compare(math.fsum(map(float, norms.values())), is_new_job)
+            is_constant = len(set(map(float, extremes))) < 2
+            self._compare(0.0 if is_constant else math.fsum(map(float, norms.values())), is_new_job)
             self._iterations = 2
 
     def _compare(self, total: float, is_new_job: bool) -> None:
@@ -138,8 +132,9 @@ class GradientComparison:
         if shard.index or not is_new_job or not 0 < total < math.inf:
             return
         if is_repeated or total in share_with_neighbors(self._job, "first-gradient", total).values():
-            _log.warning(
-                "%s compute identical gradients, so they train on the same samples; use worker.batches, draw from"
-                " the global RNGs inside the loop, or seed your own generators with worker.global_rank",
-                "the processes of a worker" if is_repeated else "the workers",
+            self._job.checks.fail(
+                "same_samples",
+                f"got identical gradients from {'the processes of a worker' if is_repeated else 'the workers'}, so they"
+                " train on the same samples; use worker.batches, draw from the global RNGs inside the loop, or seed"
+                " your own generators with worker.global_rank",
             )

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
-from itertools import islice
+from itertools import tee
 from typing import Any, cast
 
 import torch
@@ -21,13 +20,27 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.data.augmentation import Augment, Crops
 from gosgd.trainers.data.base import Batches, BatchWithPosition, TrainSamples
 from gosgd.trainers.data.batch import is_on_cpu, supports_pinned_memory, to_device
-from gosgd.trainers.data.custom.custom_dataloader import has_standard_sampler, loader_batches, sequential_size
+from gosgd.trainers.data.custom.custom_dataloader import (
+    draws_whole_set,
+    has_standard_sampler,
+    loader_batches,
+    padded_loader,
+    sampler_of,
+    sequential_size,
+)
 from gosgd.trainers.data.custom.custom_dataset import dataset_labels
-from gosgd.trainers.data.custom.loader_position import LoaderPosition
 from gosgd.trainers.data.map_style_dataset import TrainingBatches, load_batches
+from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.partitions import AnyPartition, OwnConfig, partition_indices, partition_seed
-from gosgd.trainers.data.sampling.sample_order import DistributedOrder, SampleOrder, SamplerSpec
+from gosgd.trainers.data.sampling.sample_order import (
+    DistributedOrder,
+    LastBatch,
+    SampleOrder,
+    SamplerSpec,
+    distributed_order,
+    sample_order,
+)
 from gosgd.trainers.data.sampling.samples import DatasetSource
 from gosgd.trainers.data.sampling.stratified_split import balanced_subset
 from gosgd.trainers.data.shards import fill_batch
@@ -43,7 +56,7 @@ class BatchOptions(Config):
     """The options of `Worker.batches`. The first five are those of a custom `data` section."""
 
     batch_size: int | None = Field(default=None, ge=1)
-    loader_workers: int | None = Field(default=None, ge=0)
+    loader_workers: int | None = Field(default=None, ge=0, le=1024)
     train_samples: TrainSamples = None
     partition: AnyPartition | None = None
     shard: bool = True
@@ -79,42 +92,35 @@ class LoopBatches(Iterator[Any]):
     ) -> None:
         self.options, self._device, self._shard = options, device, shard
         self.samples = self.drawn_in_step = 0
-        self.drawn_early = self.splits_stream = False
+        self.drawn_early = False
         self.measure_wait: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.is_partitioned = options.partition is not None
         self.partitioning = "all samples"  # which a resumed job must keep
         self.loader = loader = as_loader("worker.batches", data, options)
-        loader_batch_size = getattr(loader.batch_sampler, "batch_size", options.batch_size) or 0
-        self.batch_size = loader_batch_size * (shard.count if options.per_process else 1)
+        self._is_own_loader = data is loader
+        self.batch_size = given_batch_size(loader, options) * (shard.count if options.per_process else 1)
         if self.batch_size % shard.count:
             raise UserError(f"got batch_size {self.batch_size}, expected a multiple of train.replicate = {shard.count}")
         self.position: LoaderPosition | None = None
         self._readers = spec.world_size  # who share the data
-        self._samples_per_pass: int | None = None  # of the worker, if its last batch may be smaller
-        self._is_distributed = spec.sampling == "distributed" and not self.is_partitioned
-        if self.is_partitioned or self._is_distributed:
+        self._drawn_samples = self.batch_size  # of the worker, in the last batch
+        self._shuffles = options.shuffle is not False
+        if spec.sampling == "once" and self._is_own_loader and options.shuffle is None:
+            self._shuffles = sequential_size(loader) is None
+        self._is_distributed = spec.is_distributed and not self.is_partitioned
+        spec = spec._replace(batches_per_step=options.batches_per_step)
+        if self.is_partitioned:
             spec = spec._replace(sampling="independent")
         order_spec = spec._replace(seed=spec.seed + (index << 31))
         # A `RandomSampler` with `num_samples` defines a shorter epoch.
         if has_standard_sampler(loader) and (has_whole_sampler(loader) or not self._is_distributed):
-            if data is loader and options.shuffle is None and sequential_size(loader) is not None:
-                _log.warning(
-                    "worker.batches shuffles this DataLoader, although it has shuffle=False; to keep its order, call"
-                    " worker.batches(loader, shuffle=False), or else give it shuffle=True"
-                )
             self._source = self._select_samples(spec)
-            self._is_distributed |= options.shuffle is False
-            self._open_samples(order_spec)
+            self._is_distributed |= not self._shuffles
+            steps = self._order(order_spec).steps
+            self.stream = Batches(self._read_samples, order_spec, steps, self.batch_size, is_indexed=True)
         else:
             self._open_loader(order_spec)
         self._step_limit = max(_MANY_BATCHES, self.stream.state_dict()["steps_per_epoch"] or _MANY_BATCHES**2)
-
-    def _open_samples(self, spec: SamplerSpec) -> None:
-        """Replace the loader's sampler."""
-        order = self._order(spec)
-        self.stream = Batches(self._read_samples, spec, order.steps, self.batch_size)
-        if isinstance(order, DistributedOrder):
-            self._samples_per_pass = order.samples * self._shard.count
 
     def _open_loader(self, spec: SamplerSpec) -> None:
         """Keep the loader's own order."""
@@ -129,8 +135,12 @@ class LoopBatches(Iterator[Any]):
             spec = spec._replace(rank=process, world_size=spec.world_size * self._shard.count)
         should_shard = options.shard and not self.is_partitioned
         self._readers = spec.world_size if should_shard else 1
-        self.splits_stream = self._readers > 1 and isinstance(loader.dataset, IterableDataset)
-        self.position = LoaderPosition(loader, [process, spec.world_size, self._shard.count, self.batch_size])
+        is_once = spec.sampling == "once"
+        if is_once and not self._is_own_loader:
+            loader = padded_loader(loader)
+        identity = [process, spec.world_size, self._shard.count, self.batch_size]
+        has_shared_order = is_once and should_shard and isinstance(loader.dataset, IterableDataset)
+        self.position = LoaderPosition(loader, identity, has_shared_order)
         self.stream = loader_batches(
             loader,
             max(1, self.batch_size // (self._shard.count if options.per_process else 1)),
@@ -140,8 +150,7 @@ class LoopBatches(Iterator[Any]):
             iter if options.per_process else self._split,
             self.position,
         )
-        has_length = self.stream.state_dict()["steps_per_epoch"] is not None
-        if self._is_distributed and has_length and self._readers > 1 and _draws_whole_set(loader):
+        if self._is_distributed and self._readers > 1 and draws_whole_set(loader):
             _log.warning(
                 "the sampler of this %s draws from the whole data set in every process, so their samples overlap in an"
                 " epoch; for disjoint ones, use DistributedSampler(data, worker.world_size, worker.global_rank)",
@@ -155,7 +164,7 @@ class LoopBatches(Iterator[Any]):
         if batches is None:
             return None
         if self.position is not None:
-            batches //= self._readers if self._readers > 1 and _draws_whole_set(self.loader) else 1
+            batches //= self._readers if self._readers > 1 and draws_whole_set(self.loader) else 1
         elif not isinstance(self.options.partition, OwnConfig) and (self.is_partitioned or not self._is_distributed):
             batches = self._whole_size // (self._readers * self.batch_size)
         return max(1, batches // self.options.batches_per_step)
@@ -177,9 +186,7 @@ class LoopBatches(Iterator[Any]):
         is_prefetching = threading.current_thread() is not threading.main_thread()
         with contextlib.nullcontext() if is_prefetching else self.measure_wait():
             batch = to_device(next(self.stream), self._device)
-        self.samples += self.batch_size
-        if self._samples_per_pass is not None:
-            self.samples -= max(0, self.stream.state_dict()["position"] * self.batch_size - self._samples_per_pass)
+        self.samples += self._drawn_samples
         self.drawn_in_step += not is_prefetching
         if self.drawn_in_step == self._step_limit + 1:
             _log.warning(
@@ -213,36 +220,48 @@ class LoopBatches(Iterator[Any]):
         shards = partition_indices(partition, len(source), labels, spec.world_size, spec.seed)
         return source.subset(fill_batch(shards[spec.rank], self.batch_size))
 
+    @property
+    def _last_batch(self) -> LastBatch:
+        if not self._is_own_loader:
+            return "padded"
+        return "dropped" if cast(BatchSampler, self.loader.batch_sampler).drop_last else "smaller"
+
+    def _slices_worker_batch(self, spec: SamplerSpec) -> bool:
+        """Return whether the processes split the built-in trainer's batch. Otherwise each has its own order."""
+        is_like_trainer = spec.sampling == "once" and not (self._is_own_loader or self.options.per_process)
+        return not self._is_distributed or (is_like_trainer and self._shuffles)
+
     def _order(self, spec: SamplerSpec) -> SampleOrder:
-        """Return the order of this worker's batches or, as a `DistributedOrder`, that of this process."""
-        if not self._is_distributed:
-            return SampleOrder(len(self._source), self.batch_size, spec)
+        if self._slices_worker_batch(spec):
+            return sample_order(len(self._source), self.batch_size, spec)
         index, count = self._shard.index, self._shard.count
-        rank, workers = (0, 1) if self.is_partitioned else (spec.rank, spec.world_size)
-        return DistributedOrder(
-            len(self._source),
-            self.batch_size // count,
-            spec._replace(rank=rank * count + index, world_size=workers * count),
-            shuffle=self.options.shuffle is not False,
-            drop_last=cast(BatchSampler, self.loader.batch_sampler).drop_last,
-            multiple=self.options.batches_per_step,
-        )
+
+        def order_of_process(worker: SamplerSpec) -> DistributedOrder:
+            rank, workers = (0, 1) if self.is_partitioned else (worker.rank, worker.world_size)
+            process = worker._replace(rank=rank * count + index, world_size=workers * count)
+            size = self.batch_size // count
+            return DistributedOrder(len(self._source), size, process, None, self._shuffles, self._last_batch)
+
+        return distributed_order(spec, order_of_process)
 
     def _read_samples(self, spec: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
-        loader, source = self.loader, self._source
+        loader, source, shard = self.loader, self._source, self._shard
         order = self._order(spec)
-        size = self.batch_size // self._shard.count
-        part = None if self._is_distributed else range(self._shard.index * size, (self._shard.index + 1) * size)
+        size = self.batch_size // shard.count
+        part = range(shard.index * size, (shard.index + 1) * size) if self._slices_worker_batch(spec) else None
         with preserve_rng_state():  # a random transform must not draw more often after a resume
             pin_memory = supports_pinned_memory(self._device) and is_on_cpu(source[:1])
+        positions, keys = tee(spec.positions(order.steps, epoch, position))
         batches = load_batches(
             TrainingBatches(source, Crops((), Augment()), order, part),
-            order.positions(epoch, position),
+            keys,
             loader.num_workers,
             pin_memory,
             partial(init_worker, loader.worker_init_fn, loader.dataset),
         )
-        return zip(order.positions(epoch, position), batches, strict=True)
+        for batch_position, batch in zip(positions, batches, strict=True):
+            self._drawn_samples = len(part or order.batch(batch_position[1])) * shard.count
+            yield batch_position, batch
 
     def _split(self, batches: Iterable[Any]) -> Iterator[Any]:
         """Yield this process's slice of each batch. Like the built-in trainer, skip those that split unevenly."""
@@ -259,26 +278,14 @@ class LoopBatches(Iterator[Any]):
                 yield tree_map(lambda tensor: tensor.chunk(count)[self._shard.index], batch)
 
 
-def sampler_of(loader: DataLoader[Any]) -> Any:
-    """Return the sampler of single indices, or None if a custom batch sampler has none."""
-    return loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", None)
+def given_batch_size(loader: DataLoader[Any], options: BatchOptions) -> int:
+    """Return the batch size that the loop has named, or 0 if a custom batch sampler has none."""
+    return getattr(loader.batch_sampler, "batch_size", options.batch_size) or 0
 
 
 def has_whole_sampler(loader: Any) -> bool:
     """Return whether a loader with a standard sampler yields each sample in every pass."""
     return len(sampler_of(loader)) == len(loader.dataset)
-
-
-def _draws_whole_set(loader: Any) -> bool:
-    """Return whether a sampler yields as many samples as its data set has, unlike one that splits them by rank."""
-    if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
-        return False
-    if isinstance(sampler := sampler_of(loader), Sized):
-        return len(sampler) >= len(loader.dataset)
-    with preserve_rng_state():  # batches of varying size, of which the last may be dropped
-        batch_sampler = copy.deepcopy(loader.batch_sampler, {id(loader.dataset): loader.dataset})  # with its own RNG
-        sizes = list(map(len, islice(batch_sampler, len(loader))))
-    return sum(sizes) + max(sizes) > len(loader.dataset)
 
 
 def as_loader(origin: str, data: Any, options: BatchOptions, drop_last: bool = True) -> DataLoader[Any]:

@@ -34,14 +34,13 @@ class LoopChecks:
     ) -> None:
         run, job = context.run, context.job
         self._exchange, self._state, self._batches = exchange, state, context.batches
-        self._progress, self._sizing = context.progress, context.sizing
+        self._progress = context.progress
         self.gradients = GradientComparison(flat.parameters, job, shard)
         self._collapse = CollapseWatch(state.steps)
         self._decaying = [one.optimizer for one in state.optimizers.step_schedulers if not isinstance(one, CyclicLR)]
         self._rates: RateComparison | None = None
         if exchange is not None and job.workers > 1:
             self._rates = RateComparison(exchange.job, state.optimizers.all, state.steps)
-        self._sizing.check_guesses()
         if flat.untrained and ":" in str(getattr(run.exchange, "rule", "")):
             _log.warning(
                 "exchange.rule also acts on %s, which no optimizer trains; if the rule has an outer optimizer, it must"
@@ -71,8 +70,6 @@ class LoopChecks:
 
     def _check_first_iteration(self, exchange: Exchange) -> None:
         state = self._state
-        if not self._batches:
-            self._sizing.check_own_loader()
         if not state.is_restored:
             if state.objects and (exchange.me.generation or exchange.me.rank >= exchange.job.workers):
                 _log.warning("worker %d has no checkpoint of its own, so its `state` starts afresh", exchange.me.rank)

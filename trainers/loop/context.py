@@ -11,7 +11,6 @@ import torch
 
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.loop.batch_checks import BatchSizing
 from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -34,7 +33,3 @@ class LoopContext:
     @cached_property
     def progress(self) -> LoopProgress:
         return LoopProgress(self.run.train, self.batches)
-
-    @cached_property
-    def sizing(self) -> BatchSizing:
-        return BatchSizing(self.job.workers, self.run.train.replicate)

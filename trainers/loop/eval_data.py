@@ -15,10 +15,11 @@ from gosgd.trainers.data.custom.custom_dataloader import (
     copy_loader,
     has_standard_sampler,
     restrict_for_evaluation,
+    sampler_of,
     sequential_size,
 )
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
-from gosgd.trainers.loop.batches import BatchOptions, as_loader, has_whole_sampler, sampler_of
+from gosgd.trainers.loop.batches import BatchOptions, as_loader, has_whole_sampler
 from gosgd.utils.errors import UserError
 
 

@@ -20,6 +20,7 @@ class LoopProgress:
     Attributes:
         last_position: of the latest completed iteration, also across a resume; -1 before the first.
         uses_epochs: whether anything depends on the length of an epoch.
+        uses_world_size: whether the loop has read it, from which `gosgd compare` estimates the time of one worker.
     """
 
     def __init__(self, train: Train, batches: Sequence[LoopBatches]) -> None:
@@ -27,7 +28,8 @@ class LoopProgress:
         self.step = 0
         self.last_position = -1
         self.is_in_iteration = False
-        self.uses_epochs = False
+        self._intervals: set[int] = set()
+        self.uses_epochs = self.uses_world_size = False
 
     @property
     def steps_per_epoch(self) -> int:
@@ -69,4 +71,9 @@ class LoopProgress:
                 "got worker.every() outside an iteration, expected it in the body of `for step in worker.steps():`;"
                 " in evaluate, use worker.step"
             )
+        self._intervals.add(interval)
         return bool(self.step // interval > self.last_position // interval)
+
+    def has_event_until(self, position: int) -> bool:
+        """Return whether an `is_due` that the loop has called would be true in an iteration at `position`."""
+        return any(position // interval > self.last_position // interval for interval in self._intervals)

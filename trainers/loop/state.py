@@ -18,7 +18,7 @@ from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import to_tree
 from gosgd.regularizers import Regularizer
-from gosgd.trainers.data.custom.loader_position import LoaderPosition
+from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
@@ -129,7 +129,14 @@ class LoopTrainingState(TrainingState):
 
     def seek(self, global_step: int) -> None:
         for batches in self._batches:
-            batches.stream.join(global_step)
+            batches.stream.join(global_step * batches.options.batches_per_step)
+
+    def claim_batches(self) -> None:
+        for batches in self._batches:
+            batches.stream.begin_step()
+
+    def has_missed_event(self) -> bool:
+        return self._progress.has_event_until(self.steps - 1)
 
     def record_to(self, recorder: Recorder, averages_gradients: bool) -> None:
         if self.data_wait is not None:

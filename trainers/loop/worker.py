@@ -13,7 +13,6 @@ from typing import Any, TypeVar, cast
 import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader
 
 from gosgd.configs.user_code_location import calling_line, raised_in_user_code
 from gosgd.configs.user_components import import_object
@@ -23,11 +22,12 @@ from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.local_step.device_and_threads import choose_device
 from gosgd.trainers.loop.attached import AttachedLoop, LoopStopped
-from gosgd.trainers.loop.batch_checks import agree_on_epoch
-from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
+from gosgd.trainers.loop.batch_checks import agree_on_epoch, infer_per_process
+from gosgd.trainers.loop.batches import BatchOptions, LoopBatches, as_loader, given_batch_size
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.user_state import as_stateful
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.shared_batches import check_stream
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
@@ -48,7 +48,6 @@ class Worker:
 
     def __init__(self, context: LoopContext) -> None:
         self._shard = context.job.shard or Shard()
-        self._has_read_rank = False
         self.is_main: bool = context.job.rank == self._shard.index == 0
         self.device: torch.device = context.device
         self.seed: int = context.run.seed
@@ -59,7 +58,6 @@ class Worker:
     @cached_property
     def rank(self) -> int:
         """This worker's rank. The processes of `train.replicate` share it."""
-        self._has_read_rank = True
         return self._context.job.rank
 
     @property
@@ -70,13 +68,12 @@ class Worker:
     @cached_property
     def workers(self) -> int:
         """The initial number of workers."""
-        self._context.sizing.note_read("workers")
         return self._context.job.workers
 
     @property
     def world_size(self) -> int:
         """The initial number of processes, as under torchrun: `workers` times `train.replicate`."""
-        self._context.sizing.note_read("world_size")
+        self._context.progress.uses_world_size = True
         return self._context.job.workers * self._shard.count
 
     @cached_property
@@ -107,27 +104,26 @@ class Worker:
         return self._context.progress.is_due(n)
 
     def batches(self, dataset: Any, **options: Any) -> Iterator[Any]:
-        """Return an endless, resumable iterator over this worker's shuffled batches, on its device.
+        """Return an endless, resumable iterator over this worker's batches, on its device.
 
         Args:
             dataset: a `Dataset`, an `IterableDataset` or a `DataLoader`.
             options: `batch_size`, `partition`, `loader_workers`, `train_samples` and `shard`, as in a `data` section.
-                `shuffle=False` keeps the order. `batches_per_step` declares how many batches a step draws, for the
-                length of an epoch. `per_process` says whether, with `train.replicate`, the batch size is that of a
-                process or of a worker; by default it is that of a process once the loop has read `world_size`.
+                `shuffle` is true for a `Dataset`, and follows a `DataLoader`. `batches_per_step` declares how many
+                batches a step draws, for the length of an epoch. `per_process` is required with `train.replicate`, and
+                says whether the batch size is that of a process or of a worker.
         """
         if self._loop is not None and self._loop.has_started:
             raise UserError("got worker.batches() after worker.steps(), expected it before; the iterator never ends")
         run, job, created = self._context.run, self._context.job, self._context.batches
-        if options.get("per_process") is None:
-            options["per_process"] = self._context.sizing.guess_per_process(isinstance(dataset, DataLoader))
+        given = BatchOptions.of(**options)
+        if given.per_process is None:
+            batch_size = given_batch_size(as_loader("worker.batches", dataset, given), given)
+            given = given.model_copy(update={"per_process": infer_per_process(self._context, batch_size)})
         spec = SamplerSpec(job.rank, job.workers, run.seed, 0, run.train.sampling)
-        batches = LoopBatches(dataset, BatchOptions.of(**options), spec, len(created), self.device, self._shard)
-        if batches.splits_stream and self._has_read_rank and "shard" not in options:
-            _log.warning(
-                "worker.batches gives each worker only its share of this stream; if the stream depends on the rank, it"
-                " loses the other samples, so pass shard=False, and otherwise shard=True"
-            )
+        batches = LoopBatches(dataset, given, spec, len(created), self.device, self._shard)
+        if batches.position is not None:
+            check_stream(job, batches.position, len(created), bool(given.per_process))
         if run.train.epochs and not created and not job.elastic:
             batches.steps_per_epoch = agree_on_epoch(job, batches, get_method_traits(run).steps_together)
         created.append(batches)

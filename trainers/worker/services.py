@@ -266,11 +266,14 @@ class WorkerServices:
         """
         self._global_step, is_due = self._shard.agree(self.exchange.job_step, is_checkpoint_due)
         self._position = self.exchange.steps if self.options.stop == "each" else self._global_step
+        if self._position >= self.local.steps and self.job.rank == 0 and self.local.has_missed_event():
+            self._position = self.local.steps - 1  # one more step, because only the main worker may act on the event
         return bool(is_due)
 
     def _begin_step(self) -> None:
         if self._simultaneous_evaluation is not None:
             self._simultaneous_evaluation.before_step()
+        self.local.claim_batches()  # while it is this worker's turn in simulated time
         self.job.clock.begin_step(self.exchange.steps)
         if self.exchange.steps > self._first_step:  # the first step may compile, and has nothing to lose
             self._stop.step_begins()

@@ -73,6 +73,14 @@ class TrainingState(ABC):
     def begin(self) -> None:  # noqa: B027
         """Hook called before the first step, after any checkpoint has been restored. Does nothing by default."""
 
+    @abstractmethod
+    def claim_batches(self) -> None:
+        """Reserve the next step's batches, if the workers take them from a pool."""
+
+    def has_missed_event(self) -> bool:
+        """Return whether a periodic action of the loop has become due while the peers have completed the job."""
+        return False
+
     def end(self) -> None:
         """Hook called after the worker's last step."""
         for regularizer in self.regularizers:

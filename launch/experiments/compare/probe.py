@@ -50,7 +50,6 @@ def probe(study: Study) -> JobProbe:
     layout = flatten(sections) if sections else {}
     layouts = {NO_COMMUNICATION: {}, ONE_WORKER: solo_settings(run), _MERGED: layout}
     short = duration_settings(run, min(_STEPS, run.train.steps or _STEPS)) | {
-        "train.sampling": run.train.sampling,
         "train.epochs": None,
     }
     short |= {"exchange": {"method": "none"}, "run.eval_every": _STEPS, "run.eval_at_start": True, "run.loggers": []}
@@ -68,8 +67,12 @@ def probe(study: Study) -> JobProbe:
             f"got the held-out metrics [{', '.join(result.figures)}], expected loss or accuracy to rank the methods;"
             ' add worker.attach(..., evaluate=lambda model: {"loss": ...}), or name another one in train.monitor'
         )
+    if (
+        sampling := main.entries[0].loaded.config.train.sampling
+    ) != run.train.sampling:  # of an earlier release's study
+        job = with_values(job, {"train.sampling": sampling})
     if run.train.epochs is not None:
-        changes: Settings = {"train.epochs": None, "train.sampling": run.train.sampling}
+        changes: Settings = {"train.epochs": None}
         if run.loop is None:
             changes["train.steps"] = steps_from_epochs(job)
         elif epoch_steps := result.environment.get("steps_per_epoch"):

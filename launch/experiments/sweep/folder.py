@@ -25,6 +25,7 @@ from gosgd.launch.errors import print_message
 from gosgd.launch.experiments.report.run_reader import FIGURES_DIR_SUFFIX, Tuning
 from gosgd.launch.experiments.report.target import Target
 from gosgd.launch.experiments.sweep.combinations import Combination, Settings
+from gosgd.launch.experiments.sweep.earlier_defaults import with_earlier_defaults
 from gosgd.launch.experiments.sweep.evaluations import with_default_eval_interval
 from gosgd.launch.experiments.sweep.runs import ANY_RUN_DIR, JOBS_DIR, SweepRun, config_key, file_lock, write_text
 from gosgd.launch.jobs.file_digests import file_digests
@@ -133,6 +134,7 @@ class SweepFolder:
             dataclasses.replace(combo, loaded=with_values(combo.loaded, {"run.dir": ANY_RUN_DIR}))
             for combo in combinations
         ]
+        combinations = with_earlier_defaults(combinations, existing_runs)
         # Sweeps from older gosgd versions have no default evaluation interval. Do not add one when continuing such a
         # sweep, or the configurations would no longer match and all runs would be trained again.
         legacy_configs = (with_stored_interval(combo.loaded).config for combo in combinations if combo.lacks_eval_every)

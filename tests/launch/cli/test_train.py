@@ -207,7 +207,7 @@ def test_dry_run_prints_plan_and_writes_no_files(job, capsys, monkeypatch):
     assert main(["train", "small.yaml", "--workers", "4", "train={epochs: 2}", "--dry-run"]) == 0
     said = capsys.readouterr().out
     # 64·16 + 16 + 16·10 + 10 weights, each tensor padded to 64 bytes; 1,437 samples in batches of 32
-    assert said.startswith("small: 4 workers, gosgd, 1,216 parameters, 88 steps each, ")
+    assert said.startswith("small: 4 workers, gosgd, 1,216 parameters, 24 steps each, ")
     assert re.search(r", [\d,]+ bytes of shared memory, into runs/small\n$", said)
     monkeypatch.setenv("HOME", "/home/maria")
     assert main(["train", "small.yaml", "run.dir=~/run", "--dry-run"]) == 0  # the shell does not expand this ~

@@ -104,7 +104,7 @@ def test_augmentation_and_shuffling_use_separate_rng_streams():
 
 def test_batch_positions_roll_over_to_next_epoch():
     order = SampleOrder(11, 3, SamplerSpec(rank=0, world_size=1, seed=7))
-    assert list(islice(order.positions(0, 2), 3)) == [(0, 2), (1, 0), (1, 1)]
+    assert list(islice(SamplerSpec(0, 1, 0).positions(order.steps, 0, 2), 3)) == [(0, 2), (1, 0), (1, 1)]
 
 
 @pytest.mark.parametrize(

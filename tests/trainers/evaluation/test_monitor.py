@@ -51,7 +51,7 @@ def test_best_weights_match_run_stopped_at_best_step():
     assert f"at step {step}, saved in best/" in format_summary(summary, Path("run"))
     best = load_file(BEST)["weight"].clone()
     shutil.rmtree("run")
-    assert "best" not in train(f"train={{steps: {step}}}")
+    assert "best" not in train(f"train={{steps: {step}, sampling: independent}}")
     assert load_file("run/final/model.safetensors")["weight"] == best
 
 

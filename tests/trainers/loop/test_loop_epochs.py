@@ -68,7 +68,7 @@ def test_a_job_resumes_at_the_same_epoch_with_more_workers(capfd):
 @pytest.mark.parametrize("declares", [True, False])
 def test_a_loop_declares_how_many_batches_a_step_draws(declares, capfd):
     train_script("in_epochs", "train.epochs=2", accumulate=2, declares=declares)
-    assert summary("run")["steps"] == (10 if declares else 22)
+    assert summary("run")["steps"] == (12 if declares else 22)
     assert ("batches_per_step=2" in capfd.readouterr().err) != declares
 
 
@@ -83,6 +83,13 @@ def test_a_straggler_neither_doubles_nor_drops_an_event(method, capfd):
         assert Path(f"run/final-rate-{rank}").read_text() == "0.025"
     assert column("run/metrics.jsonl", "test_at") == column("run/metrics.jsonl", "step")
     assert "learning rate" not in capfd.readouterr().err
+
+
+def test_a_slow_main_worker_gets_the_event_that_falls_into_its_last_step():
+    slow_main = "simulate={step_time: [4.6, 1, 1, 1], bandwidth: 1Gbit/s}"
+    main_lines, *_ = train_script("in_epochs", "train.steps=21", "run.workers=4", "exchange.method=gosgd", slow_main)
+    assert [line["step"] // 4 for line in main_lines if line["is_due"]][-1] == 5
+    assert main_lines[-2]["step"] > 16
 
 
 @pytest.mark.in_ci("fully_sync-3", "gosgd-2")
@@ -105,6 +112,6 @@ def test_epochs_need_a_data_set(capfd):
 
 def test_a_resume_with_another_epoch_length_replays_the_epoch_schedulers():
     # The incomplete last batch is dropped, so an epoch has five steps.
-    train_script("in_epochs", "run.workers=1", stop_at=10)
+    train_script("in_epochs", "run.workers=1", "train.sampling=independent", stop_at=10)
     (lines,) = train_script("in_epochs", "run.workers=1", "train.sampling=distributed", "--resume", "auto", stop_at=10)
     assert [(line["epoch"], line["lr"]) for line in lines[10:13]] == [(2, 0.025), (1, 0.05), (2, 0.025)]

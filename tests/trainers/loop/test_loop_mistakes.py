@@ -26,6 +26,8 @@ MISTAKES = {
     "argparse": (ALONE, "remove parse_args()"),
     "scalar": (ALONE, "evaluate: got float, expected a dict"),
     "vector": (ALONE, "got the shape [8, 3] for 'loss'"),
+    "same_data": ([], "got identical gradients from the workers"),
+    "same_data-gosgd": (GOSGD, "got identical gradients from the workers"),
     "break": ([], "remove the `break`"),
     "break-gosgd": (GOSGD, "remove the `break`"),
     "continue": ([], "a backward pass with DDP on only one of the processes 0 and 1"),
@@ -53,8 +55,6 @@ def test_a_mistake_ends_the_job_with_its_fix(case, capfd):
 @pytest.mark.parametrize(
     ("mistake", "settings", "warning"),
     [
-        ("same_data", [], "the workers compute identical gradients"),
-        ("same_data", GOSGD, "the workers compute identical gradients"),
         ("local_ema", PERSYN, "evaluate uses state['ema']"),
         ("own_scheduler", ALONE, "a scheduler that is not attached"),
         ("collective_on_all", [], "sent bytes and simulated time do not count"),

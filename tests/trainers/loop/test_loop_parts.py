@@ -204,15 +204,11 @@ def test_dicts_and_lists_are_restored_in_place():
         state_with(0.5)
 
 
-def test_an_ordered_loader_is_shuffled_with_a_warning_unless_that_is_turned_off(caplog):
-    loader = DataLoader(range(10), batch_size=3)
-    assert [take(batches(loader, rank, shuffle=False), 3) for rank in range(2)] == [
-        [0, 2, 4, 6, 8, 0, 2, 4],
-        [1, 3, 5, 7, 9, 1, 3, 5],
-    ]
-    assert not caplog.text
-    batches(loader)
-    assert "worker.batches(loader, shuffle=False)" in caplog.text
+def test_an_ordered_loader_keeps_its_order():
+    loader, specs = DataLoader(range(10), batch_size=3), [SamplerSpec(rank, 2, 0, sampling="once") for rank in range(2)]
+    expected = [[0, 2, 4, 6, 8, 0, 2, 4], [1, 3, 5, 7, 9, 1, 3, 5]]
+    assert [take(LoopBatches(loader, BatchOptions(), spec, 0, CPU, Shard()), 3) for spec in specs] == expected
+    assert [take(batches(loader, rank, shuffle=False), 3) for rank in range(2)] == expected
 
 
 def test_state_that_cannot_be_saved_and_reserved_metrics_are_rejected():

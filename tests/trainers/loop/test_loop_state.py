@@ -29,9 +29,12 @@ def test_a_stream_continues_where_it_stopped(kind, layout, capfd):
     assert "warning" not in capfd.readouterr().err
 
 
-def test_a_stream_that_cannot_continue_gets_a_warning(capfd):
-    resumed("streaming", "run.workers=1", kind="unrepeatable")
-    assert "the position in Unrepeatable is not restored" in capfd.readouterr().err
+def test_a_stream_that_cannot_continue_stops_the_job_unless_that_is_allowed(capfd):
+    arguments, options = ["run.workers=1", *RESUME], {"kind": "unrepeatable", "stop_at": 5}
+    records = train_script("streaming", *arguments, **options)
+    assert train_script("streaming", *arguments, code=2, **options) == records
+    assert "got other batches from Unrepeatable than before the resume" in capfd.readouterr().err
+    assert len(train_script("streaming", *arguments, "run.allow=stream_position", **options)[0]) == 14
 
 
 @pytest.mark.parametrize("kind", ["delegating", "delegating_in_state"])

@@ -14,13 +14,8 @@ CASES = {
     "per_epoch": ("scheduled", ALONE, "as epoch_schedulers="),
     "cosine_per_epoch": ("scheduled", ALONE, "as epoch_schedulers="),
     "restarts": ("scheduled", [*GOSGD, "train.steps=300"], None),
-    "undivided": ("own_data", REPLICATED, "the global batch is 4 times the loop's batch size"),
-    "late_world_size": ("own_data", REPLICATED, "pass per_process=True or False"),
-    "stream_by_rank": ("own_data", [], "so pass shard=False"),
-    "fixed_loader": ("own_data", REPLICATED, "the global batch is 2 times batch_size"),
     "divided": ("own_data", REPLICATED, None),
     "global_rng": ("own_data", [], None),
-    "same_loader": ("own_data", [], "the workers compute identical gradients"),
 }
 
 
@@ -30,6 +25,20 @@ def test_a_loop_gets_a_warning_if_and_only_if_it_needs_one(kind, capfd):
     train_script(function, *settings, kind=kind)
     error = capfd.readouterr().err
     assert (error.count("warning"), (warning or "") in error) == (warning is not None, True), error
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings", "message"),
+    [
+        ("late_world_size", REPLICATED, "got no per_process"),
+        ("fixed_loader", REPLICATED, "got no per_process"),
+        ("stream_by_rank", [], "pass shard=False to worker.batches"),
+        ("same_loader", [], "got identical gradients from the workers"),
+    ],
+)
+def test_a_loop_that_would_train_on_the_wrong_samples_is_stopped(kind, settings, message, capfd):
+    train_script("own_data", *settings, code=2, kind=kind)
+    assert message in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,10 @@ from __future__ import annotations
 import copy
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
+from dataclasses import dataclass
 from functools import partial
+from itertools import cycle, islice
 from typing import Any
 
 import torch
@@ -16,6 +18,7 @@ from torch.utils.data import (
     IterableDataset,
     RandomSampler,
     SequentialSampler,
+    default_collate,
 )
 
 from gosgd.trainers.data.base import Batches, BatchWithPosition, CustomData, Data
@@ -31,19 +34,21 @@ from gosgd.trainers.data.batch import (
     to_device,
 )
 from gosgd.trainers.data.custom.class_matching import class_names, label_mapping
-from gosgd.trainers.data.custom.iterable_dataset import ShardedIterableDataset, StatefulShardedDataset
-from gosgd.trainers.data.custom.loader_position import LoaderPosition
 from gosgd.trainers.data.loader_memory import LoaderQueue, bytes_per_sample, collate_and_share
 from gosgd.trainers.data.normalization import SAMPLES_FOR_MOMENTS, fit_target_scale, uint8_scaling
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
+from gosgd.trainers.data.sampling.iterable_dataset import ShardedIterableDataset, StatefulShardedDataset
+from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec, make_rng
 from gosgd.trainers.data.sampling.samples import as_batch
 from gosgd.trainers.data.summary_line import name_list
+from gosgd.trainers.torch_settings.rng_state import preserve_rng_state, seed_cpu, snapshot_rng
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
+_CPU = torch.device("cpu")
 _Read = Callable[[DataLoader[Any]], Iterator[Batch]]
 
 
@@ -59,7 +64,7 @@ def has_standard_sampler(loader: DataLoader[Any]) -> bool:
 
 
 class LoaderData(Data):
-    """Wraps the user's training and test DataLoaders or Datasets. An epoch is one pass over the training loader."""
+    """Wraps the user's training and test DataLoaders or Datasets."""
 
     def __init__(self, train: Any, test: Any, config: CustomData, encoding: Encoding | None, regression: bool) -> None:
         path, num_classes = config.path, 0 if regression else config.classes or 0
@@ -88,6 +93,7 @@ class LoaderData(Data):
             return DataLoader(split, batch_size, shuffle_option, num_workers=workers, drop_last=shuffle)
 
         self._train = make_loader(train, config.batch_size, shuffle=True)
+        self._is_plain_stream = isinstance(train, IterableDataset)
         self._test = make_loader(test, config.eval_batch_size or config.batch_size, shuffle=False)
         first_batch = next(_iter_converted_batches(copy_loader(self._test), num_classes, None, self.input_dtype), None)
         if first_batch is None:
@@ -149,10 +155,17 @@ class LoaderData(Data):
         return data
 
     def _batches(self, reader: SamplerSpec) -> Batches:
-        def read(loader: DataLoader[Any]) -> Iterator[Batch]:
-            return _iter_converted_batches(loader, self._num_label_classes, self.device, self.input_dtype)
-
-        return loader_batches(self._train, self.batch_size, reader, self._should_shard, self._pins_memory(), read)
+        loader = padded_loader(self._train) if self._is_plain_stream and reader.sampling == "once" else self._train
+        identity = [reader.rank, reader.world_size, self.batch_size]
+        position = LoaderPosition(loader, identity, has_shared_order=self._should_shard)
+        convert = partial(_convert, loader, self._num_label_classes, self.device, self.input_dtype)
+        batches = loader_batches(
+            loader, self.batch_size, reader, self._should_shard, self._pins_memory(), iter, position, convert
+        )
+        batches.loader_position = position
+        if reader.is_distributed and self._should_shard and draws_whole_set(loader):
+            batches.job_epoch = batches.steps_per_epoch / reader.world_size
+        return batches
 
     def test_size(self) -> int | None:
         return sequential_size(self._test)
@@ -185,6 +198,33 @@ def restrict_for_evaluation(loader_copy: DataLoader[Any], most: int | None, shar
         vars(loader_copy)["batch_sampler"] = batches[shard.of(len(batches))]
 
 
+def sampler_of(loader: DataLoader[Any]) -> Any:
+    """Return the sampler of single indices, or None if a custom batch sampler has none."""
+    return loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", None)
+
+
+def draws_whole_set(loader: Any) -> bool:
+    """Return whether a sampler yields as many samples as its data set has, unlike one that splits them by rank."""
+    if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized) or not _num_batches(loader):
+        return False
+    if isinstance(sampler := sampler_of(loader), Sized):
+        return len(sampler) >= len(loader.dataset)
+    with preserve_rng_state():  # batches of varying size, of which the last may be dropped
+        batch_sampler = copy.deepcopy(loader.batch_sampler, {id(loader.dataset): loader.dataset})  # with its own RNG
+        sizes = list(map(len, islice(batch_sampler, len(loader))))
+    return sum(sizes) + max(sizes) > len(loader.dataset)
+
+
+def padded_loader(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Return a loader of the same stream whose last batch is filled by repeating its samples."""
+    size: int = loader.batch_sampler.batch_size  # type: ignore[union-attr]
+    return DataLoader(loader.dataset, size, num_workers=loader.num_workers, collate_fn=partial(_collate_padded, size))
+
+
+def _collate_padded(size: int, samples: list[Any]) -> Any:
+    return default_collate(list(islice(cycle(samples), size)))
+
+
 def loader_batches(
     source: DataLoader[Any],
     batch_size: int,
@@ -192,14 +232,15 @@ def loader_batches(
     should_shard: bool,
     pin_memory: bool,
     read: _Read,
-    saved: LoaderPosition | None = None,
+    saved: LoaderPosition,
+    convert: Callable[[Any], Batch] = lambda batch: batch,
 ) -> Batches:
     """Return the endless batches of a loader. `read` makes one pass over it, which `saved` can resume."""
     is_iterable, world_size = isinstance(source.dataset, IterableDataset), reader.world_size
     if reader.sampling == "sharded" and world_size > 1 and not is_iterable:
         raise UserError(
             "train.sampling 'sharded' needs a data set with random access, but this loader controls its own"
-            " sampling; return a map-style Dataset, split by rank in your loader, or use 'independent'"
+            " sampling; return a map-style Dataset, split by rank in your loader, or remove train.sampling"
         )
     shard = (reader.rank % world_size, world_size) if should_shard else (0, 1)
     if is_iterable and should_shard and world_size > 1 and reader.rank == reader.incarnation == 0:
@@ -208,51 +249,110 @@ def loader_batches(
             " epochs (set data.shard=false if it already shards itself by rank)",
             *(type(source.dataset).__name__, world_size, world_size),
         )
-    # Use the length of the last, smallest shard, so that all workers have the same epoch length.
-    epoch_steps = _num_batches(copy_loader(source, (shard[1] - 1, shard[1])))
-    return Batches(
-        partial(_iter_training_batches, source, pin_memory, read, shard, saved),
-        reader,
-        epoch_steps,
-        batch_size,
-        shard[1],
-    )
+    if reader.sampling == "once":
+        epoch_steps = _padded_length(copy_loader(source, (0, shard[1])), reader.batches_per_step)
+    else:  # the length of the last, smallest shard, so that all workers have the same epoch length
+        epoch_steps = _num_batches(copy_loader(source, (shard[1] - 1, shard[1])))
+    passes = _Passes(source, pin_memory, read, shard, saved, epoch_steps if reader.sampling == "once" else None)
+
+    def start(reader: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
+        return ((at, convert(batch)) for at, batch in passes.batches(reader, epoch, position))
+
+    return Batches(start, reader, epoch_steps, batch_size, shard[1])
 
 
-def _iter_training_batches(
-    source: DataLoader[Any],
-    pin_memory: bool,
-    read: _Read,
-    shard: tuple[int, int],
-    saved: LoaderPosition | None,
-    reader: SamplerSpec,
-    epoch: int,
-    position: int,
-) -> Iterator[BatchWithPosition]:
-    """Iterate over the loader repeatedly, and seed all its generators before each pass.
+def _padded_length(loader: DataLoader[Any], batches_per_step: int) -> int | None:
+    """Return the number of batches of the whole steps that cover one pass."""
+    if (batches := _num_batches(loader)) is None:
+        return None
+    if isinstance(loader.dataset, ShardedIterableDataset) and loader.num_workers and loader.batch_size:
+        # Each DataLoader worker has its own last batch.
+        shares = [len(range(first, len(loader.dataset), loader.num_workers)) for first in range(loader.num_workers)]
+        batches = sum((math.floor if loader.drop_last else math.ceil)(share / loader.batch_size) for share in shares)
+    return math.ceil(batches / batches_per_step) * batches_per_step
 
-    To resume mid-epoch without `saved`, the first `position` batches are loaded and discarded. This reproduces the
-    original order unless the loader draws from a global RNG in the training process.
+
+@dataclass(frozen=True)
+class _Passes:
+    """Iterates over a loader repeatedly, and seeds all its generators before each pass.
+
+    Attributes:
+        length: a pass that falls short of it by at most one step repeats a batch, so that it ends with the epoch.
     """
-    index, num_shards = shard
-    rotate_shards, loader = num_shards > 1 and isinstance(source.dataset, IterableDataset), None
-    while True:
-        # Switch to the next shard every epoch, so that the data of a fast worker is not oversampled.
-        if loader is None or rotate_shards:
-            loader = copy_loader(source, ((index + epoch) % num_shards, num_shards), pin_memory=pin_memory)
-        generator = make_rng(reader.seed, reader.rank, reader.incarnation, epoch)
-        _reseed_loader(loader, int(generator.integers(2**63)), epoch)
-        batches, num_batches = (read(loader), 0) if saved is None else saved.begin_pass(loader, read, position)
+
+    source: DataLoader[Any]
+    pin_memory: bool
+    read: _Read
+    shard: tuple[int, int]
+    saved: LoaderPosition
+    length: int | None
+
+    def batches(self, reader: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
+        index, num_shards = self.shard
+        is_stream, loader = isinstance(self.source.dataset, IterableDataset), None
+        is_split = is_stream and num_shards > 1
+        has_own_rng = is_stream and reader.sampling == "once"
+        first_digest = torch.tensor(-1, device="cpu").share_memory_() if is_split else None  # type: ignore[no-untyped-call]
+        while True:
+            # Switch to the next shard every epoch, so that the data of a fast worker is not oversampled.
+            if loader is None or is_split:
+                loader = copy_loader(
+                    self.source, ((index + epoch) % num_shards, num_shards), pin_memory=self.pin_memory
+                )
+            # Shards are disjoint only if a stream that shuffles itself does so in the same way on all workers.
+            key = (0, 0) if is_split and has_own_rng else (reader.rank, reader.incarnation)
+            seed = int(make_rng(reader.seed, *key, epoch).integers(2**63))
+            _reseed_loader(loader, seed, epoch)
+            if isinstance(loader.dataset, ShardedIterableDataset):
+                loader.dataset.first_digest = first_digest
+            read = partial(_read_with_own_rng, self.read, seed) if has_own_rng else self.read
+            batches, num_batches = self.saved.begin_pass(loader, read, position)
+            for batch in self._padded(batches, num_batches, partial(read, loader), reader.batches_per_step):
+                if first_digest is not None and first_digest >= 0:
+                    self.saved.compare_first_sample(epoch, seed, int(first_digest))
+                first_digest = None
+                num_batches += 1
+                if num_batches > position:
+                    yield (epoch, num_batches - 1), batch
+            if not num_batches:
+                raise UserError(
+                    "the training loader has no batches; check that its data set has at least one full batch for each"
+                    " worker, and can be iterated more than once"
+                )
+            epoch, position = epoch + 1, max(0, position - num_batches)
+
+    def _padded(
+        self, batches: Iterator[Any], count: int, read_again: Callable[[], Iterator[Any]], most: int
+    ) -> Iterator[Any]:
+        """Yield the rest of a pass, of which `count` batches are over, and then at most `most` repetitions."""
+        if self.length is None:
+            yield from batches
+            return
+        last = []
         for batch in batches:
-            num_batches += 1
-            if num_batches > position:
-                yield (epoch, num_batches - 1), batch
-        if not num_batches:
-            raise UserError(
-                "the training loader has no batches; check that its data set has at least one full batch for each"
-                " worker, and can be iterated more than once"
-            )
-        epoch, position = epoch + 1, max(0, position - num_batches)
+            count += 1
+            if self.length - most <= count < self.length:
+                last = [copy.deepcopy(batch)]  # the loop may change it in place
+            yield batch
+        if 0 < self.length - count <= most:
+            for batch in last or islice(read_again(), 1):
+                yield from (copy.deepcopy(batch) for _ in range(self.length - count))
+
+
+def _read_with_own_rng(read: _Read, seed: int, loader: DataLoader[Any]) -> Iterator[Any]:
+    """Read a pass with its own state of the global RNGs, so that its order does not depend on the training."""
+    with preserve_rng_state():
+        seed_cpu(seed)
+        batches = read(loader)
+        restore_own_rng = snapshot_rng(_CPU)
+    while True:
+        with preserve_rng_state():
+            restore_own_rng()
+            batch = list(islice(batches, 1))
+            restore_own_rng = snapshot_rng(_CPU)
+        if not batch:
+            return
+        yield batch[0]
 
 
 def copy_loader(
@@ -311,10 +411,15 @@ def _num_batches(loader: DataLoader[Any]) -> int | None:
 def _iter_converted_batches(
     loader: DataLoader[Any], classes: int, device: torch.device | None, dtype: torch.dtype
 ) -> Iterator[Batch]:
-    """Yield one pass of validated, dtype-converted batches, moved to `device` unless it is None."""
+    """Return one pass of validated, dtype-converted batches, moved to `device` unless it is None."""
+    return map(partial(_convert, loader, classes, device, dtype), loader)
+
+
+def _convert(
+    loader: DataLoader[Any], classes: int, device: torch.device | None, dtype: torch.dtype, raw_batch: Any
+) -> Batch:
     dataset = loader.dataset.dataset if isinstance(loader.dataset, ShardedIterableDataset) else loader.dataset
-    for raw_batch in loader:
-        batch = as_batch(raw_batch, type(dataset).__name__, classes)
-        if device is not None:
-            batch = to_device(batch, device)
-        yield map_input_tensor(lambda x: uint8_scaling(x)(x, dtype), batch)
+    batch = as_batch(raw_batch, type(dataset).__name__, classes)
+    if device is not None:
+        batch = to_device(batch, device)
+    return map_input_tensor(lambda x: uint8_scaling(x)(x, dtype), batch)

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count
 from typing import Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
+from gosgd.trainers.data.sampling.batch_pool import BatchPool
 from gosgd.trainers.data.sampling.stratified_split import index_within_class
 from gosgd.utils.errors import UserError
 
-Sampling = Literal["independent", "sharded", "distributed"]
+Sampling = Literal["once", "independent", "sharded", "distributed"]
+LastBatch = Literal["padded", "smaller", "dropped"]
 
 # Ids that are mixed into the seed, so that shuffling, augmentation and so on get independent random streams.
 _SHARED_ORDER_KEY, _LOCAL_ORDER_KEY, _AUGMENTATION_KEY, _LOADING_KEY, _BALANCE_KEY, _CHUNK_ORDER_KEY = range(6)
@@ -31,11 +34,23 @@ class SamplerSpec(NamedTuple):
     seed: int
     incarnation: int = 0  # the worker's restart count
     sampling: Sampling = "independent"  # whether each worker draws from the whole dataset or from its own shard
+    batches_per_step: int = 1
+    pool: BatchPool | None = None  # decides which batches the worker gets, if it shares them with others
+
+    @property
+    def is_distributed(self) -> bool:
+        """Whether the workers divide each epoch as with a `DistributedSampler`."""
+        return self.sampling in ("once", "distributed")
 
     @property
     def started_late(self) -> bool:
         """Whether the worker restarted or joined after training began."""
         return self.incarnation > 0 or self.rank >= self.world_size
+
+    def positions(self, steps: int, epoch: int, position: int) -> Iterator[tuple[int, int]]:
+        """Yield (epoch, index among its `steps` batches) forever, from batch `position` of `epoch` or from the pool."""
+        numbers = count(epoch * steps + position) if self.pool is None else self.pool.numbers()
+        return (divmod(number, steps) for number in numbers)
 
 
 class SampleOrder:
@@ -62,15 +77,13 @@ class SampleOrder:
             raise UserError(f"got sampling {sampling!r}, expected 'independent' or 'sharded'")
         samples_per_worker = size // world_size if sampling == "sharded" else size
         if samples_per_worker < batch_size:
-            total_note = f" ({size} over {world_size} workers)" if sampling == "sharded" else ""
-            raise UserError(
-                f"got {samples_per_worker} training samples per worker{total_note}, fewer than one batch of"
-                f" {batch_size}; set data.batch_size to {samples_per_worker} or less"
-                if samples_per_worker
-                else f"got {size} training samples for {world_size} workers, expected at least one sample per worker"
-            )
+            raise _too_few_samples(size, samples_per_worker, batch_size, world_size)
         self.size, self.batch_size, self.steps = size, batch_size, samples_per_worker // batch_size
         self._spec, self._labels = reader, labels
+
+    def batch(self, position: int) -> range:
+        """Return where a batch lies in the result of `permutation`."""
+        return range(position * self.batch_size, (position + 1) * self.batch_size)
 
     def permutation(self, epoch: int) -> npt.NDArray[np.int64]:
         """Return the shuffled sample indices of one epoch, shape [steps · batch_size]."""
@@ -91,10 +104,10 @@ class SampleOrder:
     def parts(self, epoch: int, count: int) -> npt.NDArray[np.int64]:
         """Return the order in which to read the `count` chunks of a dataset that is too large to shuffle at once.
 
-        Each worker gets its own random order, so that a run shorter than one epoch still sees many chunks. With sharded
-        sampling, workers divide each chunk among themselves, so all but restarted or late workers use the same order.
+        Each worker gets its own random order, so that a run shorter than one epoch still sees many chunks. Workers that
+        divide each chunk among themselves use the same order.
         """
-        if self._spec.sampling == "sharded" and not self._spec.started_late:
+        if self._spec.is_distributed or (self._spec.sampling == "sharded" and not self._spec.started_late):
             return np.arange(count, dtype=np.int64)
         return self._worker_rng(_CHUNK_ORDER_KEY, epoch).permutation(count)
 
@@ -104,12 +117,6 @@ class SampleOrder:
 
     def _worker_rng(self, stream_id: int, *key: int) -> np.random.Generator:
         return make_rng(self._spec.seed, stream_id, self._spec.rank, self._spec.incarnation, *key)
-
-    def positions(self, epoch: int, position: int) -> Iterator[tuple[int, int]]:
-        """Yield (epoch, batch index within the epoch) forever, starting at batch `position` of `epoch`."""
-        while True:
-            yield from ((epoch, index) for index in range(position, self.steps))
-            epoch, position = epoch + 1, 0
 
     def augmentation_rng(self, epoch: int) -> np.random.Generator:
         return self._worker_rng(_AUGMENTATION_KEY, epoch)
@@ -122,38 +129,111 @@ class SampleOrder:
 class DistributedOrder(SampleOrder):
     """The order of torch's `DistributedSampler`, whose global batches do not depend on the number of processes.
 
-    Each of the `reader.world_size` processes takes every Mth sample of the epoch, which is padded to a multiple of M.
+    Each of the `reader.world_size` processes takes every Mth sample of the epoch, which is padded with its first
+    samples. With the sampling `once`, a last step that lacks some of its batches is completed, and otherwise dropped.
 
     Args:
-        drop_last: otherwise the last batch of an epoch may be smaller.
-        multiple: drop the batches of an epoch beyond a multiple of this number.
+        last_batch: what becomes of an epoch's last batch if it is incomplete.
     """
 
     def __init__(
-        self, size: int, batch_size: int, reader: SamplerSpec, shuffle: bool, drop_last: bool, multiple: int = 1
+        self,
+        size: int,
+        batch_size: int,
+        reader: SamplerSpec,
+        labels: npt.NDArray[np.int64] | None = None,
+        shuffle: bool = True,
+        last_batch: LastBatch = "padded",
     ) -> None:
-        self.size, self.batch_size, self._spec, self._shuffle = size, batch_size, reader, shuffle
-        self.samples = -(-size // reader.world_size)
-        self.steps = (
-            (self.samples // batch_size if drop_last else -(-self.samples // batch_size)) // multiple * multiple
-        )
+        self.size, self.batch_size, self._spec, self._labels, self._shuffle = size, batch_size, reader, labels, shuffle
+        is_once, per_step = reader.sampling == "once", reader.batches_per_step
+        if last_batch == "padded" and not is_once:
+            last_batch = "dropped"
+        if last_batch == "padded" and size < batch_size:
+            raise _too_few_samples(size, size, batch_size, reader.world_size)
+        share = -(-size // reader.world_size)
+        batches = share // batch_size if last_batch == "dropped" else -(-share // batch_size)
+        self.steps = (-(-batches // per_step) if is_once else batches // per_step) * per_step
         if not self.steps:
             raise UserError(
-                f"got {self.samples} training samples per process ({size} over {reader.world_size}), expected at least"
-                f" the {batch_size * multiple} of one step; lower the batch size"
+                f"got {share} training samples per process ({size} over {reader.world_size}), expected at least"
+                f" the {batch_size * per_step} of one step; lower the batch size"
             )
+        self.samples = self.steps * batch_size
+        self._first_short_batch = self.steps
+        if last_batch == "smaller" and share < self.samples:
+            # The batches of an incomplete step divide its samples, because the loop draws all of them.
+            short_batches = per_step if batches < self.steps else 1
+            self._first_short_batch = self.steps - short_batches
+            self.samples = max(share, self._first_short_batch * batch_size + short_batches)
+
+    def batch(self, position: int) -> range:
+        if (index := position - self._first_short_batch) < 0:
+            return super().batch(position)
+        start, batches = self._first_short_batch * self.batch_size, self.steps - self._first_short_batch
+        return range(*(start + (self.samples - start) * end // batches for end in (index, index + 1)))
 
     def permutation(self, epoch: int) -> npt.NDArray[np.int64]:
         spec = self._spec
         own = np.arange(spec.rank % spec.world_size, self.samples * spec.world_size, spec.world_size) % self.size
-        if not self._shuffle:
-            return own
-        if spec.started_late:  # it must repeat neither another worker's batches nor its own first ones
-            return self._worker_rng(_LOCAL_ORDER_KEY, epoch).permutation(self.size)[own]
+        if self._shuffle:
+            own = self._shuffled(epoch)[own]
+        if self._labels is not None:
+            own = interleave_classes(own, self._labels[own], self._worker_rng(_BALANCE_KEY, epoch))
+        return own
+
+    def _shuffled(self, epoch: int) -> npt.NDArray[np.int64]:
+        spec = self._spec
+        has_share = spec.rank < spec.world_size if spec.sampling == "once" else not spec.started_late
+        if not has_share:  # it must repeat neither another worker's batches nor its own first ones
+            return self._worker_rng(_LOCAL_ORDER_KEY, epoch).permutation(self.size)
         if spec.seed >= 2**32:  # torch would ignore the higher bits
-            return self._shared_permutation(epoch)[own]
+            return self._shared_permutation(epoch)
         generator = torch.Generator("cpu").manual_seed(spec.seed + epoch)
-        return torch.randperm(self.size, generator=generator, device="cpu").numpy()[own]
+        return torch.randperm(self.size, generator=generator, device="cpu").numpy()
+
+
+class PooledOrder(SampleOrder):
+    """The batches of several workers in turn, as a `BatchPool` numbers them."""
+
+    def __init__(self, orders: Sequence[DistributedOrder], reader: SamplerSpec) -> None:
+        self._orders, self._spec = orders, reader
+        self.size, self.batch_size, self.steps = orders[0].size, orders[0].batch_size, orders[0].steps * len(orders)
+
+    def batch(self, position: int) -> range:
+        position, owner = divmod(position, len(self._orders))
+        batch, offset = self._orders[owner].batch(position), owner * self._orders[owner].samples
+        return range(offset + batch.start, offset + batch.stop)
+
+    def permutation(self, epoch: int) -> npt.NDArray[np.int64]:
+        return np.concatenate([order.permutation(epoch) for order in self._orders])
+
+
+def distributed_order(reader: SamplerSpec, order_of: Callable[[SamplerSpec], DistributedOrder]) -> SampleOrder:
+    """Return the order of a worker, or that of its pool."""
+    if reader.pool is None:
+        return order_of(reader)
+    ranks, reader = reader.pool.ranks, reader._replace(pool=None)  # an order is sent to DataLoader workers
+    return PooledOrder([order_of(reader._replace(rank=rank, incarnation=0)) for rank in ranks], reader)
+
+
+def sample_order(
+    size: int, batch_size: int, reader: SamplerSpec, labels: npt.NDArray[np.int64] | None = None
+) -> SampleOrder:
+    """Return the order that `reader.sampling` names. All its batches are complete."""
+    if reader.is_distributed:
+        return distributed_order(reader, lambda spec: DistributedOrder(size, batch_size, spec, labels))
+    return SampleOrder(size, batch_size, reader, labels)
+
+
+def _too_few_samples(size: int, available: int, batch_size: int, workers: int) -> UserError:
+    if not available:
+        return UserError(f"got {size} training samples for {workers} workers, expected at least one sample per worker")
+    total_note = f" ({size} over {workers} workers)" if available < size else ""
+    return UserError(
+        f"got {available} training samples per worker{total_note}, fewer than one batch of {batch_size}; set"
+        f" data.batch_size to {available} or less"
+    )
 
 
 def interleave_classes(

@@ -13,7 +13,7 @@ import torch
 from gosgd.trainers.data.base import Batches, BatchWithPosition, Data
 from gosgd.trainers.data.batch import IGNORE_INDEX, Batch, supports_pinned_memory, to_device
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
-from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
+from gosgd.trainers.data.sampling.sample_order import SamplerSpec, sample_order
 from gosgd.trainers.data.summary_line import pluralize
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.token_sequences import Tokens
@@ -136,23 +136,19 @@ class ConversationData(Data):
         return data
 
     def _batches(self, reader: SamplerSpec) -> Batches:
-        return Batches(
-            self._iter_training_batches,
-            reader,
-            SampleOrder(len(self._train), self.batch_size, reader).steps,
-            self.batch_size,
-        )
+        steps = sample_order(len(self._train), self.batch_size, reader).steps
+        return Batches(self._iter_training_batches, reader, steps, self.batch_size, is_indexed=True)
 
     def _iter_training_batches(
         self, sampler_spec: SamplerSpec, first_epoch: int, first_position: int
     ) -> Iterator[BatchWithPosition]:
-        order = SampleOrder(len(self._train), self.batch_size, sampler_spec)
+        order = sample_order(len(self._train), self.batch_size, sampler_spec)
         shuffled_epoch = -1
-        for epoch, position in order.positions(first_epoch, first_position):
+        for epoch, position in sampler_spec.positions(order.steps, first_epoch, first_position):
             if epoch != shuffled_epoch:
                 shuffled_epoch = epoch
-                indices = order.permutation(epoch).reshape(-1, self.batch_size)
-            yield (epoch, position), self._make_batch(self._train, indices[position])
+                indices = order.permutation(epoch)
+            yield (epoch, position), self._make_batch(self._train, indices[order.batch(position)])
 
     def _evaluation(
         self, samples: Conversations, most: int | None = None, shard: EvaluationShard = UNSHARDED

@@ -18,7 +18,7 @@ from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import Batches, BatchWithPosition, Data, SplitConfig
 from gosgd.trainers.data.batch import Batch, supports_pinned_memory, to_device
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
-from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
+from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec, sample_order
 from gosgd.utils.errors import UserError
 
 Tokens = npt.NDArray[Any]
@@ -114,13 +114,13 @@ class NextTokenData(Data):
 
     def _batches(self, reader: SamplerSpec) -> Batches:
         order, num_chunks = self._chunked_order(reader)
-        return Batches(self._iter_training_batches, reader, order.steps * num_chunks, self.batch_size)
+        return Batches(self._iter_training_batches, reader, order.steps * num_chunks, self.batch_size, is_indexed=True)
 
     def _chunked_order(self, sampler_spec: SamplerSpec) -> tuple[SampleOrder, int]:
         """Return (sample order within a chunk, chunk count). A large corpus is shuffled in chunks to save memory."""
         num_sequences = self.train_size()
         num_chunks = -(-num_sequences // _MAX_SHUFFLE_SIZE)
-        return SampleOrder(num_sequences // num_chunks, self.batch_size, sampler_spec), num_chunks
+        return sample_order(num_sequences // num_chunks, self.batch_size, sampler_spec), num_chunks
 
     def _iter_training_batches(self, reader: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
         """Yield training batches forever. An epoch reads n separately shuffled chunks, each of every n-th sequence."""
@@ -128,15 +128,16 @@ class NextTokenData(Data):
         # With sharded sampling, a worker reads shard (rank + epoch * stride + chunk) % world_size of each chunk.
         # A stride coprime to the world size makes the worker cycle through all shards over the epochs.
         stride = next(stride for stride in count(num_chunks) if math.gcd(stride, reader.world_size) == 1)
-        (context,), batch_size, epoch_steps = self.shape, self.batch_size, order.steps * num_chunks
-        current_shuffle_id = -1
-        for batch_index in count(epoch * epoch_steps + position):
-            epoch, position = divmod(batch_index, epoch_steps)
+        if reader.is_distributed:  # whose global batches do not depend on the world size
+            stride = num_chunks
+        (context,), current_shuffle_id = self.shape, -1
+        for batch_position in reader.positions(order.steps * num_chunks, epoch, position):
+            epoch, position = batch_position
             chunk, offset = divmod(position, order.steps)
             if (shuffle_id := epoch * stride + chunk) != current_shuffle_id:
                 current_shuffle_id, indices = shuffle_id, order.permutation(shuffle_id)
                 first_sequence = order.parts(epoch, num_chunks)[chunk]
-            sequence_ids = indices[offset * batch_size : (offset + 1) * batch_size] * num_chunks + first_sequence
+            sequence_ids = indices[order.batch(offset)] * num_chunks + first_sequence
             if self._subset_indices is None:
                 starts = sequence_ids * context + int(epoch * _EPOCH_SHIFT % 1 * context)
             else:

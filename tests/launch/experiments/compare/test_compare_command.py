@@ -34,7 +34,7 @@ def main(worker, lr=0.05, noise=0.0, horizon=None, divides=False, metric="loss",
         optimizer.step()
 
 def by_epochs(worker):
-    batches, model = worker.batches(torch.randn(64, 16), batch_size=4), torch.nn.Linear(16, 16)
+    batches, model = worker.batches(torch.randn(64, 16), batch_size=4, per_process=False), torch.nn.Linear(16, 16)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     model = worker.attach(model, optimizer, evaluate=lambda model: {"error": model.weight.square().sum()})
     for _ in worker.steps():
@@ -238,7 +238,7 @@ def test_a_loop_with_epochs_and_its_own_metric_keeps_its_global_batch_on_nodes_w
     verdict, out, _ = compare(*job, "--workers=4", "--hosts=2", "--methods=async_diloco")
     assert (verdict["metric"], verdict["budget_seconds"]) == ("error", 3 * 64 // (4 * 4))
     best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
-    assert best["run"]["workers"] == 4 and best["train"]["sampling"] != "independent", "as with train.epochs"
+    assert best["run"]["workers"] == 4 and "sampling" not in best["train"], "the default divides the epochs"
     assert "Each GPU is a worker" in out and "async_diloco orthogonalizes" in out and "--gpus-per-node 2" in out
 
 

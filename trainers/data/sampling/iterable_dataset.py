@@ -8,7 +8,10 @@ from itertools import chain, islice
 from types import FrameType
 from typing import Any
 
+from torch import Tensor
 from torch.utils.data import IterableDataset, get_worker_info
+
+from gosgd.trainers.data.sampling.stream_checks import sample_digest
 
 
 class ShardedIterableDataset(IterableDataset[Any]):
@@ -16,7 +19,12 @@ class ShardedIterableDataset(IterableDataset[Any]):
 
     The samples are also split among the DataLoader workers, unless the dataset does this itself as PyTorch recommends:
     with a `worker_init_fn`, or by calling `get_worker_info()` before its first sample.
+
+    Attributes:
+        first_digest: if set, a tensor in shared memory that gets the checksum of the first sample before sharding.
     """
+
+    first_digest: Tensor | None = None
 
     def __init__(self, dataset: IterableDataset[Any], index: int, count: int, has_init_fn: bool) -> None:
         self.dataset, self._shard_index, self._num_shards, self._has_init_fn = dataset, index, count, has_init_fn
@@ -32,14 +40,21 @@ class ShardedIterableDataset(IterableDataset[Any]):
         """Return all samples, and the index and number of the shards for this process."""
         shard_index, num_shards, worker_info = self._shard_index, self._num_shards, get_worker_info()
         if worker_info is None or self._has_init_fn:
-            return iter(self.dataset), shard_index, num_shards
+            return self._observed(iter(self.dataset)), shard_index, num_shards
         samples, splits_itself = _iter_and_detect_sharding(self.dataset)
         if not splits_itself:
             shard_index, num_shards = (
                 shard_index * worker_info.num_workers + worker_info.id,
                 num_shards * worker_info.num_workers,
             )
-        return samples, shard_index, num_shards
+        return self._observed(samples), shard_index, num_shards
+
+    def _observed(self, samples: Iterator[Any]) -> Iterator[Any]:
+        if self.first_digest is not None and getattr(get_worker_info(), "id", 0) == 0:
+            for sample in islice(samples, 1):
+                self.first_digest.fill_(sample_digest(sample))
+                yield sample
+        yield from samples
 
 
 class StatefulShardedDataset(ShardedIterableDataset):
@@ -50,6 +65,8 @@ class StatefulShardedDataset(ShardedIterableDataset):
 
     def __iter__(self) -> Iterator[Any]:
         self._has_begun, self._is_resumed = self._is_resumed, False
+        if self._has_begun:  # the next sample is not the first
+            self.first_digest = None
         return self._samples()  # a generator, so that a loader can save the state before the first sample is read
 
     def _samples(self) -> Iterator[Any]:

@@ -1,0 +1,51 @@
+"""Connects the batches of the built-in trainer or of a loop to those of the other workers."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.runtime.job import REPLICA_DIR_ENV, Job
+from gosgd.gossip.runtime.lifecycle.gathering import share_with_neighbors
+from gosgd.trainers.config import RunConfig, get_method_traits
+from gosgd.trainers.data.base import Batches
+from gosgd.trainers.data.sampling.batch_pool import BatchPool
+from gosgd.trainers.data.sampling.loader_position import LoaderPosition
+from gosgd.utils.checks import Checks
+
+
+def pool_batches(run: RunConfig, job: Job, generation: int, batches: Batches, index: int = 0) -> None:
+    """Let the workers of this host share their batches, if fast workers take more steps than slow ones.
+
+    Args:
+        index: tells a loop's iterators apart.
+    """
+    traits = get_method_traits(run)
+    has_unequal_steps = run.train.stop == "total" and traits.rejoins and not traits.steps_together
+    is_replayed = getattr(run.exchange, "trace", None) == "events"  # whose replay must know each worker's batches
+    ranks = job.local_ranks
+    if batches.can_pool and has_unequal_steps and not is_replayed and job.workers > 1 and max(ranks) < job.workers:
+        wait_for_turn = job.clock.wait_for_turn if job.shard is None or job.shard.index == 0 else None
+        path = _worker_directory(job).path / f"batch-pool-{index}"
+        batches.use_pool(BatchPool(path, ranks, (job.rank, generation), wait_for_turn))
+
+
+def check_stream(job: Job, position: LoaderPosition, index: int = 0, per_process: bool = False) -> None:
+    """Let a stream stop the job. With `per_process`, the processes of a worker split it too."""
+
+    def share_digest(name: str, value: int) -> list[int]:
+        others = list(share_with_neighbors(job, f"{name}-{index}", value).values())
+        if per_process and job.shard is not None:
+            siblings = dataclasses.replace(job, rank=job.shard.index, hosts=None, directory=_worker_directory(job))
+            others += share_with_neighbors(siblings, f"{name}-{index}-in-{job.rank}", value).values()
+        return others
+
+    position.checks = Checks(job.checks.allowed)  # which raises at once: a checkpoint would store the wrong position
+    position.share_digest = share_digest
+
+
+def _worker_directory(job: Job) -> ShmDirectory:
+    """Return the shared memory of the worker's first process, because each of the others has its own."""
+    path = os.environ.get(REPLICA_DIR_ENV)
+    return ShmDirectory.open(path) if path else job.directory.top_level_directory()
