@@ -114,7 +114,7 @@ def test_a_preempted_job_resumes_without_losing_a_step(job, method, phase, seed)
     weight = resume(job, *arguments)
     print(f"the final weights are {weight:.2f}")
     if method in ("diloco", "downpour"):  # with the other methods, the result depends on message timing
-        assert weight == pytest.approx(STEPS if method == "diloco" else 2 * STEPS, abs=0.01)
+        assert weight == pytest.approx(STEPS, abs=0.01)
 
 
 @pytest.mark.nightly

@@ -93,7 +93,8 @@ def test_a_warning_names_weights_that_a_script_has_changed_for_an_evaluation_wit
 
 
 def test_a_rank_has_the_losses_of_a_peer_for_the_steps_that_it_has_missed(run):
-    train(run, "die=30", ["--restarts", "0"])  # rank 0 is still restarted once at the end, to save the model
+    # Rank 0 is still restarted once at the end, to save the model. The state that it would have had by then is lost.
+    train(run, "die=30", ["--restarts", "0", "--allow", "inexact_recovery"])
     assert numbers(run, 0)[33:43] == numbers(run, 1)[33:43] and numbers(run, 0)[:20] != numbers(run, 1)[:20]
     assert "rank 0 has missed some steps, and reports the losses of rank 1" in run.output, run.output
 
