@@ -117,16 +117,17 @@ def test_the_loss_of_bfloat16_logits_is_not_rounded():
     assert task.test_loss(logits, batch).item() == pytest.approx(exact * batch[1].numel(), rel=1e-5)
 
 
-# A rank-2 adapter is scaled by 64. At higher learning rates it overshoots by an amount that depends on step timing.
-ASYNCHRONOUS_LORA = ["model.lora=2", "model.dtype=bfloat16", "optimizer.lr=1e-3"]
+# A rank-2 adapter is scaled by 64. At higher learning rates it overshoots, depending on timing and sample order.
+LORA = ["model.lora=2", "optimizer.lr=1e-3"]
+LORA_BFLOAT16 = [*LORA, "model.dtype=bfloat16"]
 JOBS = {
     "shards": ["train.shard=2"],
-    "shards-lora-bfloat16": ["train.shard=2", *ASYNCHRONOUS_LORA, "data.path=chat.jsonl"],
-    "lora-bfloat16": ASYNCHRONOUS_LORA,
-    "fully_sync": ["exchange={method: fully_sync}", "model.lora=2", "model.dtype=bfloat16"],
-    "persyn": ["exchange={method: persyn, tau: 2}", "model.lora=2"],
+    "shards-lora-bfloat16": ["train.shard=2", *LORA_BFLOAT16, "data.path=chat.jsonl"],
+    "lora-bfloat16": LORA_BFLOAT16,
+    "fully_sync": ["exchange={method: fully_sync}", *LORA_BFLOAT16],
+    "persyn": ["exchange={method: persyn, tau: 2}", *LORA],
     "easgd": ["exchange={method: easgd, tau: 2}"],
-    "downpour": ["exchange={method: downpour}", "model.lora=2"],
+    "downpour": ["exchange={method: downpour}", *LORA],
 }
 
 
