@@ -24,6 +24,14 @@ def test_tensors_with_equal_sums_differ(dtype):
     assert not first.is_close(second)
 
 
+@pytest.mark.parametrize("distance", [1, 1019, 1021, 1024])
+def test_the_position_counts_in_a_large_tensor_of_any_layout(distance):
+    first, second = torch.zeros(2, 4096)
+    first[7] = second[7 + distance] = 1
+    for shape in (lambda values: values, lambda values: values.view(64, 64).T, lambda values: values.expand(2, -1)):
+        assert not digest(shape(first)).is_close(digest(shape(second)))
+
+
 def test_rounding_is_tolerated_only_in_floating_point_tensors():
     values, counts = torch.linspace(-1, 1, 1000), torch.arange(3)
     rounded = values.nextafter(values + 1)

@@ -16,7 +16,8 @@ from gosgd.gossip.weights.tensor_pieces import as_integers, iter_chunks
 
 _FLOATS = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 _MULTIPLIERS = 0x2545F4914F6CDD1D, 0x5851F42D4C957F2D
-_CHUNK_STRIDE = 1 << 24
+_FOLD_LENGTHS = 1019, 1021
+"""Two primes, so that positions less than a million apart never share a factor in both folds."""
 
 
 class Digest(NamedTuple):
@@ -72,18 +73,30 @@ def _crc32(tensor: Tensor, checksum: int) -> int:
 def _write_sums(tensor: Tensor, seed: int, row: Tensor) -> None:
     """Write two checksums of the tensor's bits to `row`, followed by a projection and the norm if it is floating-point.
 
-    Each element has its own factor, because plain sums are equal for all one-hot vectors or all distributions.
+    Plain sums are equal for all one-hot vectors or all distributions, so the position must count. A factor per element
+    would need memory that a full GPU lacks. The tensor is therefore folded into short vectors, which get the factors.
     """
+    in_memory_order = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
+    values = tensor.permute(in_memory_order).reshape(-1)
+    integers = as_integers(values)
     bits = torch.zeros((), dtype=torch.int64, device=tensor.device)
-    for index, chunk in enumerate(iter_chunks(tensor)):
-        integers = as_integers(chunk).flatten()
-        factors = torch.arange(len(integers), device=tensor.device).add_(seed + index * _CHUNK_STRIDE)
+    for length in _FOLD_LENGTHS:
+        factors = torch.arange(length, device=tensor.device).add_(seed + (length << 16))
         for multiplier in _MULTIPLIERS:  # a hash of the position, which unlike random numbers is equal on all GPUs
             factors.mul_(multiplier).bitwise_xor_(factors >> 29)
-        bits += (integers * (factors | 1)).sum()
+        # The integer sums may overflow, because a wider dtype would need a copy.
+        bits += (_fold(integers, length, integers.dtype) * (factors | 1)).sum()
         if tensor.dtype in _FLOATS:
             dtype = torch.promote_types(tensor.dtype, torch.float32)
-            row[2] += (chunk.flatten().to(dtype) * (factors >> 44).to(dtype)).sum() / 2**19
+            row[2] += (_fold(values, length, dtype) * (factors >> 44).to(dtype)).sum() / 2**19
     row[0], row[1] = bits >> 32, bits % 2**32
     if tensor.dtype in _FLOATS:
         row[3] = torch.linalg.vector_norm(tensor, dtype=torch.promote_types(tensor.dtype, torch.float32))
+
+
+def _fold(values: Tensor, length: int, dtype: torch.dtype) -> Tensor:
+    """Return the sums of the values whose indices are equal modulo `length`."""
+    rows, remainder = divmod(len(values), length)
+    sums = values[: rows * length].view(rows, length).sum(0, dtype=dtype)
+    sums[:remainder] += values[rows * length :]
+    return sums
