@@ -24,7 +24,7 @@ from gosgd.trainers.config import RunConfig
 
 ALONE = ["own.yaml", "run.workers=1", "exchange.method=none"]
 SHORT = [*ALONE, "train.steps=20"]
-LONG = [*ALONE, "train.steps=300"]
+LONG = [*ALONE, "train.steps=300", "run.checkpoint_every=30"]  # a checkpoint shows that the run is under way
 
 
 def without_matplotlib(arguments):

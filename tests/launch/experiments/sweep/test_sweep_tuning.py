@@ -174,7 +174,8 @@ def test_best_checkpoint_is_selected_on_validation_set_and_evaluated_on_test_set
 @pytest.mark.nightly
 def test_sweep_resumes_after_kill_during_tuning_or_final_runs(job):
     Path("study.yaml").write_text("base: own.yaml\ntune: {optimizer.lr: [1e-6, 0.1]}")
-    words = ["study.yaml", "run.workers=1", "exchange.method=none", "train.steps=300", "--parallel", "1"]
+    words = ["study.yaml", "run.workers=1", "exchange.method=none", "train.steps=300", "run.checkpoint_every=30"]
+    words += ["--parallel", "1"]
     (job / "slowly").touch()
     for run in ("tuning/lr-0.1", "base"):
         with start_sweep(*words):
