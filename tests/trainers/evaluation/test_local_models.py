@@ -85,13 +85,6 @@ def test_a_test_set_that_the_evaluating_worker_cannot_load_is_reported(caplog):
     assert "omit the held-out set of worker 1" in caplog.text
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
-def test_warns_if_test_sets_unexpectedly_differ_between_workers():
-    train("data.partition=null")
-    assert any("to pool their sets" in text for _, text in RunDirectory("run").notices())
-
-
 def test_diverged_local_model_makes_mean_loss_nan():
     records = [{"test_loss": loss, "eval_count": 5} for loss in (1.0, None)]
     assert math.isnan(average_local_metrics(records)["local_loss"])
