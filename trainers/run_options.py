@@ -34,6 +34,8 @@ class RunOptions(Config):
         eval_at_start: also evaluate the initial weights; null: if they come from transformers or `train.init_from`.
         eval_local: also evaluate each worker's local model, and report the means as `local_accuracy`, `local_loss` and
             so on; null: only with `data.partition`.
+        eval_test: after a run with `data.held_out: validation`, score the best model, or else the final one, on the
+            test set; null: only with `train.monitor`.
         eval_samples: maximum number of test samples in evaluations during training, which delay the evaluating worker;
             null: all. The final model is evaluated on all.
         tensorboard: also write the metrics for TensorBoard.
@@ -53,6 +55,7 @@ class RunOptions(Config):
     eval_every: int = Field(default=0, ge=0)
     eval_at_start: bool | None = None
     eval_local: bool | None = None
+    eval_test: bool | None = None
     eval_samples: int | None = Field(default=None, ge=1)
     tensorboard: bool = True
     loggers: list[str] = Field(default_factory=list)
