@@ -110,6 +110,7 @@ def load_pyplot(purpose: str) -> Any:
     except ImportError:
         raise UserError(f"{purpose}: matplotlib is not installed; {install_command('plots')}") from None
     matplotlib.use("Agg")
+    matplotlib.rcParams["pdf.fonttype"] = 42  # TrueType, because publishers reject the default Type 3 fonts
     from matplotlib import pyplot
 
     return pyplot

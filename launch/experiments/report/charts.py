@@ -28,7 +28,6 @@ _STYLE: Any = {
     "grid.alpha": 0.25,
     "legend.fontsize": 9,
     "legend.frameon": False,
-    "pdf.fonttype": 42,  # TrueType, because publishers reject the default Type 3 fonts
     "text.usetex": False,
     "text.parse_math": False,
 }

@@ -15,3 +15,11 @@ def test_legend_value_matches_mean_of_plotted_curve(tmp_path, monkeypatch):
     curve = figures[-1].axes[0].lines[0]
     steps, errors = curve.get_data()
     assert errors[steps > 20].mean() == pytest.approx(float(curve.get_label().split()[-1]), rel=1e-3)
+
+
+def test_pdf_has_fonts_that_publishers_accept(tmp_path):
+    pytest.importorskip("matplotlib")
+    options = "--methods ring --rhos 1 --workers 4 --dim 5 --steps 10 --repeats 2"
+    assert main(["consensus", *options.split(), "--plot", str(tmp_path / "plot.pdf")]) == 0
+    pdf = (tmp_path / "plot.pdf").read_bytes()
+    assert b"/FontFile2" in pdf and b"/Type3" not in pdf
