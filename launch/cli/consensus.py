@@ -32,8 +32,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         default=[],
         metavar="KEY=VALUE",
         help="keyword argument to pass to the topology functions in --methods; use rule=module:Class to select an"
-        " update rule, or overlap_steps=N, blocks=N or compress=NAME for the exchange; repeat them to compare values;"
-        " schedule=NAME sets the graph of p2p",
+        " update rule, or overlap_steps=N, blocks=N or compress=NAME for the exchange; schedule=NAME sets the graph of"
+        " p2p; repeat an option to compare its values",
     )
     add_option_with_default(
         parser,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import math
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -135,17 +136,18 @@ def _resolve_variant(name: str) -> Variant:
 
 
 def _apply_options(methods: dict[str, Variant], options: list[str], workers: int) -> dict[str, Variant]:
-    """Apply each `--option KEY=VALUE` to the methods. Several values of a method's option give one copy each."""
+    """Apply each `--option KEY=VALUE` to the methods. Several values of one option give one copy each."""
     topologies = {
         name: sources.resolve_topology(name, workers)
         for name, variant in methods.items()
         if variant.config is MatrixConfig
     }
     swept_values: dict[str, list[Any]] = {"rule": [], "overlap_steps": [], "blocks": [], "compress": []}
+    graph_values: dict[str, list[Any]] = defaultdict(list)
     for option in options:
         key, separator, text = option.partition("=")
         if separator and key == "schedule" and "p2p" in methods:
-            methods["p2p"] = methods["p2p"]._replace(options={"schedule": text})
+            graph_values[key].append(text)
             continue
         if not separator or key in ("method", "schedule", "tau", "trace"):
             raise UserError(
@@ -171,11 +173,29 @@ def _apply_options(methods: dict[str, Variant], options: list[str], workers: int
                 " functions, and a built-in topology such as ring accepts only overlap_steps=N, blocks=N,"
                 " compress=NAME, rule=module:Class or 'rule={name: module:Class, option: value}'"
             )
-        for name in accepting_variants:
-            methods[name] = methods[name]._replace(options={**methods[name].options, key: value})
+        graph_values[key].append(value)
+    for key, values in graph_values.items():
+        methods = _expand_topologies(methods, key, values)
     for key, values in swept_values.items():
         methods = _expand_variants(methods, key, values)
     return methods
+
+
+def _expand_topologies(methods: dict[str, Variant], key: str, values: list[Any]) -> dict[str, Variant]:
+    """Replace each topology function that has the parameter `key`, or p2p for `schedule`, with one copy per value."""
+    expanded_methods = {}
+    for name, variant in methods.items():
+        if key == "schedule":
+            applies = variant.config is PeerToPeerConfig
+        else:
+            applies = variant.config is MatrixConfig and sources.takes_option(variant.options["schedule"], key)
+        if applies:
+            for value in values:
+                label = f"{name}+{key}={value}" if len(values) > 1 else name
+                expanded_methods[label] = variant._replace(options={**variant.options, key: value})
+        else:
+            expanded_methods[name] = variant
+    return expanded_methods
 
 
 def _expand_variants(methods: dict[str, Variant], key: str, values: list[Any]) -> dict[str, Variant]:

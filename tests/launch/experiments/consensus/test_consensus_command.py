@@ -314,3 +314,18 @@ def test_every_column_of_the_table_agrees_with_a_plain_simulation_of_a_ring(caps
     assert (rho, messages, effective_workers) == (0.5, 1, 6)
     assert [level, theory] == pytest.approx([levels.mean()] * 2, rel=0.03)
     assert standard_error == pytest.approx(levels.std() / 20, rel=0.15)
+
+
+def test_each_value_of_a_repeated_topology_option_gets_a_row(here, capsys):
+    Path("sometimes.py").write_text(
+        "import numpy as np\n\n"
+        "def average(step, workers, every=2):\n"
+        "    return np.full((workers, workers), 1 / workers) if step % every == 0 else np.eye(workers)\n"
+    )
+    arguments = ["--methods", "sometimes:average,ring", "--rhos", "1"]
+    both = document(capsys, *arguments, "--option", "every=1", "--option", "every=4")["runs"]
+    assert [row["method"] for row in both] == ["sometimes:average+every=1", "sometimes:average+every=4", "ring"]
+    for row, every in zip(both, (1, 4), strict=False):
+        alone = document(capsys, *arguments, "--option", f"every={every}")["runs"][0]
+        assert alone["method"] == "sometimes:average" and alone["mean"] == row["mean"]
+    assert both[0]["mean"] != both[1]["mean"]
