@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gosgd.launch.argument_parser import parse_duration
 from gosgd.utils.errors import ConfigError, UserError
@@ -69,8 +69,15 @@ def add_cluster_options(parser: ArgumentParser) -> None:
     )
 
 
-def load_job(args: Namespace) -> tuple[LoadedConfig[RunConfig], bool]:
-    """Return the configuration, and whether the user has given a step time."""
+class GivenJob(NamedTuple):
+    """A configuration, and which of its parts are the user's rather than placeholders."""
+
+    loaded: LoadedConfig[RunConfig]
+    has_step_time: bool
+    has_exchange: bool
+
+
+def load_job(args: Namespace) -> GivenJob:
     from gosgd.configs.error_messages import MISSING_TEXT
     from gosgd.launch.jobs.load_config import read_run_config
     from gosgd.trainers.run_options import MAX_WORKERS
@@ -84,18 +91,27 @@ def load_job(args: Namespace) -> tuple[LoadedConfig[RunConfig], bool]:
             alternative = "for --plot" if args.plot else "or else --model-size, --hosts and --bandwidth"
             raise UserError(f"got no CONFIG, expected a YAML file or a recipe such as gpt2, {alternative}")
         config, overrides = _BASE_RECIPE, ["run.workers=1"]
-    try:
-        loaded = read_run_config(config, overrides, workers)
-        has_step_time = loaded.config.simulate is not None
-    except ConfigError as error:
-        if f"simulate.step_time: {MISSING_TEXT}" not in str(error):
-            raise
-        overrides = [*overrides, f"simulate.step_time={DEFAULT_STEP_TIME_S}"]  # --step-time replaces it later
-        loaded, has_step_time = read_run_config(config, overrides, workers), False
+    # The command supplies the step time and chooses the method, so the job may lack them. A plot needs a real method.
+    placeholders: dict[str, Any] = {"simulate.step_time": DEFAULT_STEP_TIME_S}
+    if not getattr(args, "plot", None):
+        placeholders["exchange"] = "{method: none}"
+    filled_in: list[str] = []
+    while True:
+        try:
+            loaded = read_run_config(config, overrides, workers)
+            break
+        except ConfigError as error:
+            missing = [key for key in placeholders if f": {key}: {MISSING_TEXT}" in str(error) and key not in filled_in]
+            if not missing:
+                raise
+            filled_in += missing
+            overrides = [*overrides, *(f"{key}={placeholders[key]}" for key in missing)]
     if workers is None and (args.hosts or 0) > loaded.config.run.workers:
         loaded = read_run_config(config, overrides, args.hosts)
     _check_network_options(args, loaded.config)
-    return loaded, has_step_time or args.step_time is not None
+    has_own_step_time = loaded.config.simulate is not None and "simulate.step_time" not in filled_in
+    has_exchange = args.config is not None and "exchange" not in filled_in
+    return GivenJob(loaded, has_own_step_time or args.step_time is not None, has_exchange)
 
 
 def _check_network_options(args: Namespace, job: RunConfig) -> None:

@@ -55,7 +55,7 @@ def run(args: Namespace) -> int:
     from gosgd.launch.supervisor.fork_server import ForkServer
 
     with ForkServer() as fork_server:  # before any code of the user is imported
-        job, has_step_time = cluster_options.load_job(args)
+        job, has_step_time, _ = cluster_options.load_job(args)
         simulate, workers = cluster_options.simulate_section(args, job.config), job.config.run.workers
         if simulate is None or not has_step_time:
             raise UserError(

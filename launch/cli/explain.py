@@ -46,17 +46,23 @@ def run(args: Namespace) -> int:
 
     if args.plot is not None:
         check_plot_file(args.plot)
-    loaded, has_step_time = cluster_options.load_job(args)
+    loaded, has_step_time, has_exchange = cluster_options.load_job(args)
     job = loaded.config
     method, exchange = exchange_options(loaded)
     exchange = exchange.with_seed(job.seed)
     with locate_errors(loaded, "exchange"):
-        warnings = exchange.warnings(job.run.workers)
+        warnings = exchange.warnings(job.run.workers) if has_exchange else []
     for warning in warnings:
         print_message(f"warning: {warning}")
     planned_model = functools.cache(lambda: plan_model(job))
     results: dict[str, Any] = {"workers": job.run.workers, "warnings": warnings, "cluster": None, "link": None}
-    if simulate := cluster_options.simulate_section(args, job):
+    simulate = cluster_options.simulate_section(args, job)
+    if not has_exchange and not (args.bandwidth or (simulate and simulate.bandwidth)):
+        raise UserError(
+            "got no exchange and no bandwidth, expected one of them; for a recommendation, add --hosts 8 --bandwidth"
+            " 1Gbit/s --step-time 1s"
+        )
+    if simulate:
         size_suffices = simulate.model_bytes and (args.config is None or names_files(job))
         model = PlannedModel() if size_suffices else planned_model()
         if args.bandwidth and not simulate.model_bytes and model.flat is None:
@@ -65,7 +71,7 @@ def run(args: Namespace) -> int:
             results |= predict(
                 job,
                 method,
-                exchange,
+                exchange if has_exchange else None,
                 simulate,
                 model.flat,
                 bandwidth=args.bandwidth,
@@ -77,11 +83,11 @@ def run(args: Namespace) -> int:
                 f"a step is assumed to compute for {cluster_options.DEFAULT_STEP_TIME_S:g} s; set --step-time"
             )
         if not args.json:
-            print(format_prediction(results), end="\n\n" if args.config else "\n", flush=True)
-    if args.config is not None:
+            print(format_prediction(results), end="\n\n" if has_exchange else "\n", flush=True)
+    if has_exchange:
         results |= analyze(loaded, method, exchange, simulate, planned_model(), args.plot)
     if args.json:
         print(json.dumps(results, indent=2))
-    elif args.config is not None:
+    elif has_exchange:
         print(format_analysis(results, planned_model().error))
     return DONE

@@ -21,7 +21,7 @@ from gosgd.trainers.config import RunConfig
 def predict(
     job: RunConfig,
     method: type[Exchange],
-    exchange: MethodConfig,
+    exchange: MethodConfig | None,
     simulate: SimulateConfig,
     flat: FlatParameters | None,
     *,
@@ -32,6 +32,7 @@ def predict(
     """Return the recommendation, if bandwidth and model size are known, and the costs on the cluster.
 
     Args:
+        exchange: the options of the job's own method; None if the job leaves the method open.
         bandwidth: bytes per second of a link, if the command line gives it.
         hosts: the number of hosts, if the command line gives it.
         has_job: whether `job` is the user's, and not a placeholder for a model of which only the size is known.
@@ -41,13 +42,13 @@ def predict(
     if math.isfinite(bytes_per_s) and (flat or simulate.model_bytes):
         link, advised_job = recommend(job, simulate, flat, bytes_per_s, has_data=has_job)
     custom = custom_class(method)
-    cluster = estimate_costs(job, None if custom or not has_job else exchange, simulate, flat)
+    cluster = estimate_costs(job, None if custom else exchange, simulate, flat)
     if advised_job is not None:
         assert advised_job.simulate is not None
         advised = estimate_costs(advised_job, None, advised_job.simulate, flat, advised_job.exchange)
         cluster["recommended"] = advised["recommended"]
         cluster["notes"] = list(dict.fromkeys(cluster["notes"] + advised["notes"]))
-    if link and exchange.local_patterns():
+    if link and exchange and exchange.local_patterns():
         cluster["notes"].append(
             "warning: the recommendation omits exchange.local, which needs a method with local steps"
         )

@@ -233,3 +233,17 @@ def test_one_cluster_has_one_answer_with_its_assumptions(explain):
         assert text.startswith("exchange: {method: async_diloco}") and "unknown size" not in text
         assert "It assumes AdamW, because the optimizer is unknown; equally fast" in text and "gosgd compare" in text
     assert "train: {replicate: 8}" in texts[1] and "keeps its batch size per GPU" in texts[1]
+
+
+@pytest.mark.parametrize("simulate", ["", "simulate: {latency: 5ms}"])
+def test_a_job_without_an_exchange_gets_one_recommended(explain, capsys, simulate):
+    Path("open.yaml").write_text(
+        "name: open\ndata: {name: digits}\nmodel: {name: mlp}\noptimizer: {name: sgd, lr: 0.1}\ntrain: {steps: 9}\n"
+        + simulate
+    )
+    output = explain("open.yaml", *LINK)
+    assert output.startswith("exchange: {method: ") and "this job" not in output and "consensus" not in output
+    assert main(["explain", "open.yaml", "--plot", "graph.png"]) == 2
+    assert "exchange: got nothing" in capsys.readouterr().err
+    assert main(["explain", "open.yaml", "simulate=null"]) == 2
+    assert "got no exchange and no bandwidth" in capsys.readouterr().err
