@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 
 from gosgd.gossip.communication.recorder import Recorder
+from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
 
 
 class Clock:
@@ -125,8 +126,8 @@ class Clock:
         `parameters` are in backward order, and compression leaves this `share` of their bytes.
         """
 
-    def all_reduce_after_backward(self, sizes: Iterable[int]) -> None:
-        """Hook that simulates consecutive all-reduces of these bytes among all processes, without overlap."""
+    def all_reduce_powersgd(self, hook: PowerSGDOptions, buckets: Iterable[ReducedBucket], buffers: Tensor) -> None:
+        """Hook that simulates PowerSGD's consecutive all-reduces after the backward pass, and that of the buffers."""
 
     def exchange(
         self, senders: Sequence[int], receivers: Sequence[int], nbytes: int, group: ProcessGroup | None = None

@@ -15,7 +15,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from gosgd.gossip.compression.ddp_options import MIN_COMPRESSION_RATE, HookOptions, PowerSGDOptions
+from gosgd.gossip.compression.ddp_options import MIN_COMPRESSION_RATE, HookOptions, PowerSGDOptions, ReducedBucket
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -63,7 +63,10 @@ class _ModuleHook:
         self.layout: list[list[int]] = []  # the parameters of each final bucket; empty until these are known
         self._seen: list[list[int]] = []
         self._deferred: dict[int, Tensor] = {}
-        self.state = PowerSGDState(self.group, min_compression_rate=MIN_COMPRESSION_RATE)
+        # In bfloat16, the hook orthogonalizes column by column in Python. Batches run that loop once for each shape.
+        self.state = PowerSGDState(
+            self.group, min_compression_rate=MIN_COMPRESSION_RATE, batch_tensors_with_same_shape=True
+        )
         if isinstance(self._options, PowerSGDOptions):
             self.state.matrix_approximation_rank = self._options.rank
             self.state.start_powerSGD_iter = self._options.start_step
@@ -99,7 +102,7 @@ class _ModuleHook:
 
     def _run(self, values: Tensor, indices: list[int], position: int) -> Future[Tensor]:
         parameters = [self.parameters[index] for index in indices]
-        self._owner.all_reduces += self._options.all_reduces(parameters, self.passes)
+        self._owner.buckets.append(ReducedBucket(parameters, self.passes))
         if not isinstance(self._options, PowerSGDOptions):
             hook = bf16_compress_hook if self._options.name == "bfloat16" else fp16_compress_hook
             return hook(self.group, _Bucket(values, parameters, position))  # type: ignore[arg-type]
@@ -163,7 +166,7 @@ class GradientCompression:
         # PowerSGD cannot overlap with the backward pass, so further buckets would only add three latencies each.
         self.bucket_cap_mb = _ONE_BUCKET_MB if isinstance(options, PowerSGDOptions) else None
         self.hooks: list[_ModuleHook] = []
-        self.all_reduces: list[int] = []
+        self.buckets: list[ReducedBucket] = []
 
     def register(self, ddp: DistributedDataParallel) -> None:
         """Install the hook. Raises `UserError` if it cannot compress this model's gradients."""
@@ -178,10 +181,10 @@ class GradientCompression:
         ddp.register_comm_hook(None, hook.reduce)
         self.hooks.append(hook)
 
-    def take_all_reduces(self) -> list[int]:
-        """Return the bytes of each all-reduce since the last call."""
-        sizes, self.all_reduces = self.all_reduces, []
-        return sizes
+    def take_buckets(self) -> list[ReducedBucket]:
+        """Return the buckets that were all-reduced since the last call."""
+        buckets, self.buckets = self.buckets, []
+        return buckets
 
     def _identity(self) -> dict[str, Any]:
         sizes = [[parameter.numel() for parameter in hook.parameters] for hook in self.hooks]

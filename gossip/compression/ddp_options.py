@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from pydantic import Field
@@ -14,6 +16,13 @@ from gosgd.utils.errors import UserError, describe
 
 MIN_COMPRESSION_RATE = 2
 """PowerSGD sends a matrix as it is unless its factors are this many times smaller. This is PyTorch's default."""
+
+
+class ReducedBucket(NamedTuple):
+    """Parameters whose gradients a hook has all-reduced together, and the number of earlier backward passes."""
+
+    parameters: Sequence[Tensor]
+    step: int
 
 
 class CastOptions(Config):
@@ -39,16 +48,20 @@ class PowerSGDOptions(Config):
 
     def all_reduces(self, parameters: Sequence[Tensor], step: int) -> list[int]:
         """Return the bytes of one bucket's consecutive all-reduces: the tensors that stay whole, all P and all Q."""
+        shapes = Counter(tuple(parameter.shape) for parameter in parameters)
+        return self.all_reduces_of_shapes(shapes, self.wire_dtype(parameters[0]), step)
+
+    def all_reduces_of_shapes(self, shapes: Mapping[tuple[int, ...], int], dtype: torch.dtype, step: int) -> list[int]:
+        """Return `all_reduces` for a number of tensors of each shape, which are sent in `dtype`."""
         whole = p = q = 0
-        for parameter in parameters:
-            itemsize = self.wire_dtype(parameter).itemsize
-            rows, columns = torch.Size(parameter.shape[:1]).numel(), torch.Size(parameter.shape[1:]).numel()
+        for shape, count in shapes.items():
+            rows, columns = math.prod(shape[:1]), math.prod(shape[1:])
             if step >= self.start_step and (rows + columns) * self.rank * MIN_COMPRESSION_RATE < rows * columns:
-                p += rows * self.rank * itemsize
-                q += columns * self.rank * itemsize
+                p += count * rows * self.rank
+                q += count * columns * self.rank
             else:
-                whole += rows * columns * itemsize
-        return [nbytes for nbytes in (whole, p, q) if nbytes]
+                whole += count * rows * columns
+        return [elements * dtype.itemsize for elements in (whole, p, q) if elements]
 
 
 HookOptions = CastOptions | PowerSGDOptions

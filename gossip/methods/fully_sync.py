@@ -69,8 +69,8 @@ class FullySyncConfig(CollectiveConfig):
             )
 
     def copies(self, dimension: int) -> float:
-        hook = self.hook_options()  # PowerSGD has the old and the new error feedback, and a copy of the gradients
-        return 3.0 if isinstance(hook, PowerSGDOptions) else 0.5 if hook else 0.0
+        hook = self.hook_options()  # PowerSGD has the old and the new error feedback, and two copies of the gradients
+        return 4.0 if isinstance(hook, PowerSGDOptions) else 0.5 if hook else 0.0
 
     def exchanges(self, workers: int) -> Schedule:
         return [SyncMixing("every step", Average(worker_rows(workers), CENTER), always=True)]
@@ -138,10 +138,9 @@ class FullySync(Collective):
         self._check_wrapped()
         self.count_step()
         buffers = self.flat.vector[self.flat.parameter_size :]
-        extra_bytes = self._report_gradients() - self._parameter_bytes
+        extra_bytes = self._report_all_reduces(buffers) - self._parameter_bytes
         self._extra_bytes += extra_bytes
         self.job.clock.recorder.all_reduce(self.job.rank, self.job.workers, self._model_bytes + extra_bytes)
-        self.job.clock.all_reduce(buffers.nbytes)
         if self.job.workers > 1 and len(buffers):
             self._all_reduce(buffers).div_(self.job.workers)
             self.flat.write_back(slice(self.flat.parameter_size, self.flat.dimension))
@@ -154,20 +153,25 @@ class FullySync(Collective):
                 " before the training loop"
             )
 
-    def _report_gradients(self) -> int:
-        """Report this step's gradient all-reduces to the clock, and return their bytes."""
+    def _report_all_reduces(self, buffers: Tensor) -> int:
+        """Report this step's all-reduces to the clock, and return the bytes of those of gradients."""
         clock, compression, passes = self.job.clock, self.compression, self.reduced_gradients
         nbytes = self._parameter_bytes if passes is None else sum(one.nbytes for each in passes for one in each)
-        all_reduces = [nbytes] if compression is None else compression.take_all_reduces()
-        if compression is not None and isinstance(compression.options, PowerSGDOptions):
-            clock.all_reduce_after_backward(all_reduces)
-        elif clock.simulated:
+        sent_bytes = nbytes
+        if compression is not None:
+            hook, buckets = compression.options, compression.take_buckets()
+            sent_bytes = sum(sum(hook.all_reduces(*bucket)) for bucket in buckets)
+            if isinstance(hook, PowerSGDOptions):
+                clock.all_reduce_powersgd(hook, buckets, buffers)
+                return sent_bytes
+        if clock.simulated:
             if passes is None:
                 modules = nn.ModuleList([self._model, *self._other_modules])
                 passes = [[parameter for parameter in modules.parameters() if parameter in self.flat]]
             for parameters in filter(None, passes):
-                clock.all_reduce_gradients(reversed(parameters), sum(all_reduces) / nbytes)
-        return sum(all_reduces)
+                clock.all_reduce_gradients(reversed(parameters), sent_bytes / nbytes)
+        clock.all_reduce(buffers.nbytes)
+        return sent_bytes
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of `compress`. PowerSGD's error feedback differs between workers, so each saves its own."""

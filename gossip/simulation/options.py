@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import math
+import re
+from collections import Counter
+from collections.abc import Iterable
 from typing import Annotated, Any
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
+from torch import Tensor
+from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
 from gosgd.utils.durations import parse_quantity, parse_seconds
@@ -21,12 +26,19 @@ _BANDWIDTH_UNITS = {
 # "gb/s" is left out, because someone who ignores case may mean either bits or bytes.
 _BANDWIDTH_UNITS |= {unit.lower(): rate for unit, rate in _BANDWIDTH_UNITS.items() if unit.endswith(_BIT_RATE_UNITS)}
 _SIZE_UNITS = {prefix + "B": factor for prefix, factor in _UNIT_PREFIXES.items()}
+_SHAPE_PATTERN = re.compile(r"[1-9][0-9]{0,11}x[1-9][0-9]{0,11}")
 PositiveFloat = Annotated[float, Field(gt=0)]
 
 
 def parse_bandwidth(bandwidth: str | None) -> float:
     """Convert a bandwidth to bytes per second. None, which means unlimited, and invalid text give infinity."""
     return parse_quantity(bandwidth, _BANDWIDTH_UNITS) or math.inf
+
+
+def count_shapes(parameters: Iterable[Tensor]) -> dict[str, int]:
+    """Return the `model_shapes` of a model's parameters, which may be on the meta device."""
+    shapes = (parameter.shape for parameter in parameters if parameter.requires_grad and parameter.numel())
+    return dict(Counter(f"{math.prod(shape[:1])}x{math.prod(shape[1:])}" for shape in shapes))
 
 
 def _parse_step_time(value: Any) -> float:
@@ -55,6 +67,10 @@ class SimulateConfig(Config):
             i modulo that number.
         intra_node_bandwidth: bandwidth of each GPU inside a node, such as `300GB/s`; null for unlimited.
         model_size: time all messages and DDP's buckets as if the exchanged weights had this size, such as `100MB`.
+        model_shapes: how many trained tensors of each shape the model of `model_size` has, such as
+            `{768x3072: 12, 768x1: 24}`. A shape is the first dimension and the product of the others. They determine
+            PowerSGD's bytes.
+        powersgd_rank: PowerSGD's rank in the model of `model_shapes`; null for the rank that is trained.
     """
 
     step_time: PositiveFloat | list[PositiveFloat] | str
@@ -65,6 +81,23 @@ class SimulateConfig(Config):
     links_per_node: int = Field(default=1, ge=1, le=1024)
     intra_node_bandwidth: str | None = None
     model_size: str | None = None
+    model_shapes: dict[str, Annotated[int, Field(ge=1, le=10**9)]] | None = None
+    powersgd_rank: Annotated[int, Field(ge=1)] | None = None
+
+    @model_validator(mode="after")
+    def _check_timed_model(self) -> Self:
+        for key, needed in (("model_shapes", "model_size"), ("powersgd_rank", "model_shapes")):
+            if getattr(self, key) is not None and getattr(self, needed) is None:
+                raise UserError(f"got {key} without {needed}, expected both; set {needed}, or set {key} to null")
+        return self
+
+    @field_validator("model_shapes")
+    @classmethod
+    def _check_model_shapes(cls, shapes: dict[str, int] | None) -> dict[str, int] | None:
+        for shape in [] if shapes is None else shapes or [""]:
+            if not _SHAPE_PATTERN.fullmatch(shape):
+                raise UserError(f"got {describe(shape or shapes)}, expected a shape such as 768x3072, with its count")
+        return shapes
 
     @field_validator("step_time", mode="before")
     @classmethod
@@ -115,6 +148,10 @@ class SimulateConfig(Config):
     @property
     def model_bytes(self) -> float | None:
         return parse_quantity(self.model_size, _SIZE_UNITS)
+
+    @property
+    def shape_counts(self) -> dict[tuple[int, ...], int]:
+        return {tuple(map(int, shape.split("x"))): count for shape, count in (self.model_shapes or {}).items()}
 
     @property
     def latency_s(self) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 
@@ -11,6 +12,7 @@ from torch import Tensor
 from gosgd.gossip.communication.clock import Clock
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.cluster import SimulatedCluster
 from gosgd.gossip.simulation.options import SimulateConfig
@@ -47,7 +49,8 @@ class SimulatedClock(Clock, ABC):
         self.has_links = options.has_links(job.workers)
         self.latency_s = options.latency_s
         self._model_size_scale = 1.0
-        self._vector_bytes = 0
+        self._model_shapes, self._powersgd_rank = options.shape_counts, options.powersgd_rank
+        self._vector_bytes = self._gradient_elements = 0
         self._has_intra_worker_ddp = False
         # For each backward pass and DDP bucket within a worker: (all-reduce seconds, fraction of the pass still left).
         self._intra_worker_buckets: list[list[tuple[float, float]]] = []
@@ -58,6 +61,7 @@ class SimulatedClock(Clock, ABC):
     def set_model(self, parameters: Sequence[Tensor], vector_bytes: int, averages_gradients: bool) -> None:
         """Set the model size; call this before `start`. `averages_gradients` is true if DDP spans all workers."""
         self._vector_bytes = vector_bytes
+        self._gradient_elements = sum(parameter.numel() for parameter in parameters)
         self._model_size_scale = (self.model_bytes or vector_bytes) / vector_bytes
         self._has_intra_worker_ddp = self._cluster.processes > 1 and not averages_gradients
         self._plan_intra_worker_buckets([parameters])
@@ -93,6 +97,24 @@ class SimulatedClock(Clock, ABC):
 
     def simulated_bytes(self, nbytes: int) -> int:
         return round(nbytes * self._model_size_scale)
+
+    def powersgd_bytes(self, hook: PowerSGDOptions, bucket: ReducedBucket) -> list[int]:
+        """Return the bytes of each of a bucket's all-reduces in the timed model."""
+        if not self._model_shapes:
+            return list(map(self.simulated_bytes, hook.all_reduces(*bucket)))
+        hook = hook.model_copy(update={"rank": self._powersgd_rank or hook.rank})
+        sizes = hook.all_reduces_of_shapes(self._model_shapes, hook.wire_dtype(bucket.parameters[0]), bucket.step)
+        share = (
+            sum(parameter.numel() for parameter in bucket.parameters) / self._gradient_elements
+        )  # of a loop's module
+        return [round(share * nbytes) for nbytes in sizes]
+
+    def powersgd_buffer_bytes(self, buffers: Tensor) -> int:
+        """Return the bytes of the timed model's buffers. A small model's share of them could outweigh the factors."""
+        if not (self._model_shapes and self.model_bytes and len(buffers)):
+            return self.simulated_bytes(buffers.nbytes)
+        elements = sum(count * math.prod(shape) for shape, count in self._model_shapes.items())
+        return max(0, round(self.model_bytes) - elements * buffers.itemsize)
 
     def _gradient_buckets(self, parameters: Iterable[Tensor]) -> list[tuple[int, int, float]]:
         """Return runs of equal DDP buckets: bytes, count, and the fraction of the backward pass left after the first.

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.link_reservations import LinkReservations
 from gosgd.gossip.simulation.options import SimulateConfig
@@ -78,9 +79,12 @@ class SynchronousClock(SimulatedClock):
         return self._step_times.for_all_ranks(step)
 
     def all_reduce(self, nbytes: int) -> None:
+        self._all_reduce_weights(self.simulated_bytes(nbytes))
+
+    def _all_reduce_weights(self, nbytes: int) -> None:
         if self._is_training and nbytes:
             start = max(self._worker_times.max(), self._last_transfer_end)
-            end = self._simulate_all_reduce(start, self.simulated_bytes(nbytes), all_processes=False)
+            end = self._simulate_all_reduce(start, nbytes, all_processes=False)
             self._worker_times[:] = self._last_transfer_end = self._last_all_reduce_end = end
             self._add_ddp_broadcast_time(nbytes)
 
@@ -92,9 +96,10 @@ class SynchronousClock(SimulatedClock):
             end = self._simulate_all_reduce(start, round(share * nbytes), all_processes=True, count=count)
         self._worker_times[:] = end
 
-    def all_reduce_after_backward(self, sizes: Iterable[int]) -> None:
-        for nbytes in map(self.simulated_bytes, sizes):
+    def all_reduce_powersgd(self, hook: PowerSGDOptions, buckets: Iterable[ReducedBucket], buffers: Tensor) -> None:
+        for nbytes in (size for bucket in buckets for size in self.powersgd_bytes(hook, bucket)):
             self._worker_times[:] = self._simulate_all_reduce(self._worker_times.max(), nbytes, all_processes=True)
+        self._all_reduce_weights(self.powersgd_buffer_bytes(buffers))
 
     def _simulate_all_reduce(self, start: float, nbytes: int, all_processes: bool, count: int = 1) -> float:
         end = start + count * self._cluster.all_reduce_seconds(nbytes, self._active_ranks, all_processes)
@@ -105,7 +110,7 @@ class SynchronousClock(SimulatedClock):
 
     def _add_ddp_broadcast_time(self, nbytes: int) -> None:
         if not self._in_background:
-            self._worker_times += self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
+            self._worker_times += self._cluster.broadcast_seconds(nbytes)
 
     def all_gather(self) -> None:
         if self._is_training and len(self._active_ranks) > 1:
@@ -132,7 +137,7 @@ class SynchronousClock(SimulatedClock):
             np.maximum.at(self._worker_times, ranks, time_spans[:, 1])
         for index in np.flatnonzero(np.equal(senders, self._job.rank)).tolist():
             self.recorder.simulate_message(receivers[index], self.simulated_bytes(nbytes), *time_spans[index])
-        self._add_ddp_broadcast_time(nbytes)
+        self._add_ddp_broadcast_time(self.simulated_bytes(nbytes))
 
     def _broadcast_from_rank_0(self, values: np.ndarray, group: dist.ProcessGroup | None) -> np.ndarray:
         tensor = torch.from_numpy(values).to(self._device)
@@ -150,7 +155,7 @@ class SynchronousClock(SimulatedClock):
     def wait_for_background(self, ends: Sequence[float], nbytes: int | None = None) -> None:
         if self._is_training and ends:
             self._worker_times = np.maximum(self._worker_times, ends)
-            self._add_ddp_broadcast_time(self._vector_bytes if nbytes is None else nbytes)
+            self._add_ddp_broadcast_time(self.simulated_bytes(self._vector_bytes if nbytes is None else nbytes))
 
     def compute_seconds(self, samples: int, measured: float) -> float:
         return float(self._step_durations[self._job.rank]) * samples / self._samples_per_step

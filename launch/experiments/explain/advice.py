@@ -9,6 +9,9 @@ from typing import Any, Literal, NamedTuple
 
 import yaml
 
+from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
+from gosgd.launch.jobs.prediction.dry_run import DryRun
+
 FAST_LINK = 1.5
 """Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
 VERY_SLOW_LINK = 0.2
@@ -17,6 +20,9 @@ MOST_DILOCO_WORKERS = 16
 """An estimate. Compressed PerSyn and `async_diloco` connect all pairs of workers, and were studied with eight."""
 _MAX_PERIOD = 16
 """An estimate. Plain averaging was studied only with periods up to 8."""
+_POWERSGD_RANKS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64)
+_POWERSGD_STEPS = 0.5
+"""The time of PowerSGD's all-reduces in the language-model study, in steps. A lower rank may learn less."""
 _BITS = {None: 32, "int8": 8.5, "int4": 4.25, "int2": 2.125, "sign": 1}
 _STUDY = "../results/time_to_accuracy.md"
 _LANGUAGE_MODEL = "../results/language_model.md"
@@ -31,6 +37,7 @@ class Cluster(NamedTuple):
     copies_per_step: float
     gpus_per_worker: int = 1
     is_sharded: bool = False
+    powersgd_rank: int | None = None  # None if the model's shapes are unknown
 
     @property
     def workers(self) -> int:
@@ -91,6 +98,23 @@ def _steps_per_bit(cluster: Cluster) -> float:
     return 2 * (1 - 1 / cluster.hosts) * (cluster.workers / cluster.hosts) / 32 / cluster.copies_per_step
 
 
+def fitting_powersgd_rank(dry_run: DryRun, bytes_per_step: float) -> int | None:
+    """Return the highest rank whose bfloat16 all-reduces take half a step, on links that carry these bytes in one."""
+    if not dry_run.knows_shapes or dry_run.options.powersgd_rank is not None:
+        return None
+
+    def fits(rank: int) -> bool:
+        hook = PowerSGDOptions(name="powersgd", rank=rank, dtype="bfloat16")
+        nbytes = sum(dry_run.powersgd_bytes(hook, ReducedBucket(dry_run.flat.parameters, hook.start_step)))
+        return 2 * (1 - 1 / dry_run.cluster.nodes) * nbytes <= _POWERSGD_STEPS * bytes_per_step
+
+    return max(filter(fits, _POWERSGD_RANKS), default=1)
+
+
+def _powersgd_settings(rank: int | str) -> dict[str, Any]:
+    return {"method": "fully_sync", "compress": {"name": "powersgd", "rank": rank, "dtype": "bfloat16"}}
+
+
 def gosgd_settings(cluster: Cluster) -> dict[str, Any]:
     return {"method": "gosgd", "rho": "auto", **({"compress": "modulo"} if cluster.has_slow_link else {})}
 
@@ -145,10 +169,15 @@ _TEMPLATES = [
         f"a slow network of at least {VERY_SLOW_LINK} copies per step, equally fast workers, and Adam(W)",
         "DDP with PowerSGD: `{}`",
         lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
-        f"[Ties with GoSGD]({_LANGUAGE_MODEL}#adamw); `gosgd compare` chooses the rank",
+        f"[Ties with GoSGD]({_LANGUAGE_MODEL}#adamw)",
         stragglers="none",
+        n_formula=(
+            f", where N is the highest rank up to {_POWERSGD_RANKS[-1]} whose all-reduces take at most half a step."
+            " `gosgd explain` finds it if it knows the model's shapes"
+        ),
         optimizers=("adam", "adamw"),
-        exchange={"method": "fully_sync", "compress": {"name": "powersgd", "dtype": "bfloat16"}},
+        exchange=_powersgd_settings("N"),
+        fitted=lambda cluster: _powersgd_settings(cluster.powersgd_rank or "N"),
     ),
     Recommendation(
         f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_WORKERS} equally fast"

@@ -8,7 +8,7 @@ from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.experiments.explain.advice import Cluster, Stragglers, advice_for, yaml_line
+from gosgd.launch.experiments.explain.advice import Cluster, Stragglers, advice_for, fitting_powersgd_rank, yaml_line
 from gosgd.launch.experiments.explain.cluster_view import format_number, mean_compute_s
 from gosgd.launch.jobs.prediction.dry_run import DryRun
 from gosgd.launch.jobs.yaml_plan import check_parallelism
@@ -32,6 +32,7 @@ def recommend(
     bytes_per_s *= min(1, _gpus_per_host(dry_run) / options.links_per_node)  # a network card without a GPU is unused
     step_s = mean_compute_s(run, options)
     cluster, stragglers = describe(dry_run, bytes_per_s * step_s)
+    cluster = cluster._replace(powersgd_rank=fitting_powersgd_rank(dry_run, bytes_per_s * step_s))
     gpus = cluster.gpus
     # The method depends on the number of workers, so choose it after their layout.
     layout = one_worker_per_host(dry_run, cluster, stragglers)

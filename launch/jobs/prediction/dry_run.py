@@ -54,7 +54,7 @@ class DryRun(SynchronousClock):
         self, run: RunConfig, exchange: MethodConfig, options: SimulateConfig, flat: FlatParameters | None
     ) -> None:
         self.run, self.options, self.workers = run, options, run.run.workers
-        self.knows_shapes = flat is not None
+        self.knows_shapes = flat is not None or options.model_shapes is not None
         self.flat = flat or FlatParameters(nn.ParameterList([torch.empty(_DUMMY_MODEL_NUMEL, device="meta")]))
         job = Job(0, self.workers, 0, cast(Any, None), supervised=False)  # no shared-memory directory needed
         super().__init__(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import numpy as np
@@ -17,7 +17,7 @@ from gosgd.gossip.communication_matrices import (
     SyncMixing,
     combine_rules,
 )
-from gosgd.gossip.compression.ddp_options import PowerSGDOptions
+from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
 from gosgd.gossip.compression.int4 import GROUP_SIZE, quantize
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
@@ -31,7 +31,7 @@ from gosgd.gossip.rules.execution.parameter_vectors import ParameterVectors
 from gosgd.gossip.schedules.compressed_mixing import choose_mixing
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic
 from gosgd.gossip.schedules.streaming import blocks_by_lead
-from gosgd.gossip.weights.weight_means import summation_dtype
+from gosgd.gossip.weights.weight_means import all_reduce_bytes, summation_dtype
 from gosgd.launch.jobs.prediction.dry_run import ROUNDS, DryRun, StepCost, check_rule
 from gosgd.utils.errors import UserError
 
@@ -50,42 +50,56 @@ def fully_sync(dry_run: DryRun, options: FullySyncConfig) -> StepCost:
         return gradient_all_reduce(dry_run, options, sum(hook.all_reduces(parameters, 0)))
     if not dry_run.knows_shapes:
         raise UserError("PowerSGD's bytes depend on the shapes of the parameters; train it with a simulate section")
-    sizes = [hook.all_reduces(parameters, step) for step in (0, hook.start_step)]
-    first, later = (gradient_all_reduce(dry_run, options, sum(one), one) for one in sizes)
+    first, later = (_powersgd_step(dry_run, options, hook, step) for step in (0, hook.start_step))
     steps = dry_run.run.train.steps or math.inf
     warmup_steps = min(hook.start_step, steps)
     warmup_s = warmup_steps * (first.step_s - later.step_s)
+    sent_bytes = sum(dry_run.powersgd_bytes(hook, ReducedBucket(parameters, hook.start_step)))
+    share = sent_bytes / dry_run.simulated_bytes(sum(one.nbytes for one in parameters))
     note = (
-        f"PowerSGD sends {sum(sizes[1]) / sum(one.nbytes for one in parameters):.1%} of this model's gradients after"
-        f" {hook.start_step} uncompressed steps, which the means {'exclude' if steps == math.inf else 'include'}"
+        f"PowerSGD sends {share:.1%} of this model's gradients after {hook.start_step} uncompressed steps, which the"
+        f" means {'exclude' if steps == math.inf else 'include'}"
     )
-    if dry_run.model_bytes:
+    if dry_run.model_bytes and not dry_run.options.model_shapes:
         note += "; the timed model sends the same share, not the same rank"
     node_bytes = later.node_bytes + (first.node_bytes - later.node_bytes) * warmup_steps / steps
     return first._replace(node_bytes=node_bytes, step_s=later.step_s + warmup_s / steps, warmup_s=warmup_s, note=note)
 
 
-def gradient_all_reduce(
-    dry_run: DryRun, options: MethodConfig, sent_bytes: int | None = None, serial: Sequence[int] = ()
-) -> StepCost:
-    """Compression leaves `sent_bytes` of the gradients. They overlap with the backward pass, unless `serial` is set."""
-    flat, start_time = dry_run.flat, dry_run.now()
+def gradient_all_reduce(dry_run: DryRun, options: MethodConfig, sent_bytes: int | None = None) -> StepCost:
+    """Compression leaves `sent_bytes` of the gradients, whose all-reduce overlaps with the backward pass."""
+    flat = dry_run.flat
     gradient_bytes = sum(parameter.nbytes for parameter in flat.parameters)
     sent_bytes = sent_bytes or gradient_bytes
+
+    def all_reduce() -> None:
+        dry_run.all_reduce_gradients(reversed(flat.parameters), sent_bytes / gradient_bytes)
+        dry_run.all_reduce(flat.vector[flat.parameter_size :].nbytes)
+        if isinstance(options, BalancedSyncConfig):
+            dry_run.all_gather()
+
+    nbytes = dry_run.simulated_bytes(flat.vector.nbytes - gradient_bytes + sent_bytes)
+    return _replay_steps(dry_run, options, all_reduce, nbytes)
+
+
+def _powersgd_step(dry_run: DryRun, options: MethodConfig, hook: PowerSGDOptions, step: int) -> StepCost:
+    flat = dry_run.flat
+    bucket, buffers = ReducedBucket(flat.parameters, step), flat.vector[flat.parameter_size :]
+    nbytes = sum(dry_run.powersgd_bytes(hook, bucket)) + dry_run.powersgd_buffer_bytes(buffers)
+    return _replay_steps(dry_run, options, partial(dry_run.all_reduce_powersgd, hook, [bucket], buffers), nbytes)
+
+
+def _replay_steps(dry_run: DryRun, options: MethodConfig, all_reduce: Callable[[], None], nbytes: int) -> StepCost:
+    """Return the cost of a step that ends with `all_reduce`, which sums `nbytes` of the timed model."""
+    start_time = dry_run.now()
     shares = _batch_shares(dry_run, options) if isinstance(options, BalancedSyncConfig) else np.ones(dry_run.workers)
     step_times = dry_run.sampled_step_s if dry_run.has_stragglers else dry_run.sampled_step_s[:1]
     for step, seconds in enumerate(step_times):
         dry_run.begin_step(step)
         dry_run.divide_step(dry_run.step_began(), dict(enumerate(seconds * shares / shares.mean())))
-        if serial:
-            dry_run.all_reduce_after_backward(serial)
-        else:
-            dry_run.all_reduce_gradients(reversed(flat.parameters), sent_bytes / gradient_bytes)
-        dry_run.all_reduce(flat.vector[flat.parameter_size :].nbytes)
-        if isinstance(options, BalancedSyncConfig):
-            dry_run.all_gather()
-    nbytes = flat.vector.nbytes - gradient_bytes + sent_bytes
-    node_bytes = dry_run.all_reduce_bytes(nbytes, dry_run.workers * dry_run.cluster.processes)
+        all_reduce()
+    gpus = dry_run.workers * dry_run.cluster.processes
+    node_bytes = all_reduce_bytes(nbytes, gpus) if dry_run.cluster.nodes > 1 else 0
     step_s = (dry_run.now() - start_time) / len(step_times)
     return StepCost(node_bytes, step_s, longest_exchange_s=step_s - float(dry_run.mean_step_s.min()))
 

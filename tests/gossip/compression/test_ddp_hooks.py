@@ -74,7 +74,9 @@ class Compressing(Worker):
         options = self.exchange.options.compress
         if options["name"] == "powersgd":
             ddp = nn.parallel.DistributedDataParallel(two_buckets(), bucket_cap_mb=1000)
-            state = powerSGD_hook.PowerSGDState(None, options["rank"], options.get("start_step", 2))
+            state = powerSGD_hook.PowerSGDState(
+                None, options["rank"], options.get("start_step", 2), batch_tensors_with_same_shape=True
+            )
             hook = powerSGD_hook.powerSGD_hook
             hook = default_hooks.bf16_compress_wrapper(hook) if "dtype" in options else hook
         else:
