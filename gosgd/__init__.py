@@ -45,6 +45,7 @@ if TYPE_CHECKING:
         consensus_error,
         consensus_of,
     )
+    from gosgd.gossip.weights.orthogonal_updates import orthogonalize
     from gosgd.launch.errors import RunFailedError
     from gosgd.launch.python_api.training import train
     from gosgd.trainers.evaluation.stored_run import Run, open_run
@@ -90,6 +91,7 @@ __all__ = [
     "consensus_error",
     "consensus_of",
     "open_run",
+    "orthogonalize",
     "regularizers",
     "train",
 ]
@@ -100,6 +102,8 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "regularizers":
         return importlib.import_module("gosgd.regularizers")
+    if name == "orthogonalize":
+        return importlib.import_module("gosgd.gossip.weights.orthogonal_updates").orthogonalize
     if name != "MuonAdamW":
         _errors.require_linux()
     if name == "JobSampler":

@@ -65,6 +65,8 @@ class Train(Config):
         clip: gradient clipping: the maximum global gradient norm; null: no clipping.
         clip_layers: per-layer gradient clipping: the maximum norm for each layer's weight and bias together; applied
             before `clip`.
+        orthogonalize: replace the optimizer's update of each hidden weight matrix by its orthogonal factor, as Muon
+            does, with any optimizer and method. It costs time in each step, and does not work with `shard`.
         exchange_regularizer_state: exchange the moving averages of regularizers like weights; otherwise each worker
             keeps its own. Parameters that a regularizer learns are always exchanged.
         init_from: warm start from a run directory, its folder best/, or a weights file. Tensors that differ in name or
@@ -94,6 +96,7 @@ class Train(Config):
     threads: int = Field(default=1, ge=1, le=4096)
     clip: float | None = Field(default=None, gt=0)
     clip_layers: float | None = Field(default=None, gt=0)
+    orthogonalize: bool = False
     exchange_regularizer_state: bool = False
     init_from: str | None = Field(default=None, min_length=1)
     keep_encoding: bool | Literal["auto"] = "auto"
@@ -117,6 +120,16 @@ class Train(Config):
             raise UserError(
                 f"got shard={self.shard} and replicate={self.replicate}, expected only one of them above 1; set the"
                 " other to 1 (shard already includes data parallelism)"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_whole_matrices(self) -> Self:
+        if self.orthogonalize and self.shard > 1:
+            raise InvalidKeyError(
+                ("orthogonalize",),
+                f"got true with shard={self.shard}, expected false, because no process has a whole matrix; use"
+                " optimizer.name=muon, which supports sharding, or train.replicate",
             )
         return self
 

@@ -35,7 +35,7 @@ def hidden_matrices(model: nn.Module, exclude: Sequence[str] = ()) -> dict[str, 
     }
 
 
-def hidden_weights(model: nn.Module) -> dict[str, Tensor]:
+def hidden_weights(model: nn.Module, include_frozen: bool = False) -> dict[str, Tensor]:
     """Return the hidden-layer weights by name, including convolution kernels and LoRA factors."""
     layers = (module for module in model.modules() if _is_linear(module) or isinstance(module, _CONVOLUTIONS))
     embeddings = _direct_parameters(module for module in model.modules() if isinstance(module, _EMBEDDINGS))
@@ -44,7 +44,7 @@ def hidden_weights(model: nn.Module) -> dict[str, Tensor]:
         name: parameter
         for name, parameter in model.named_parameters()
         if parameter in hidden_params
-        and parameter.requires_grad
+        and (parameter.requires_grad or include_frozen)
         and parameter.ndim >= 2
         and parameter.is_floating_point()
     }

@@ -11,11 +11,12 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-__all__ = ["batch_by_shape", "iteration_dtype", "orthogonalize"]
+__all__ = ["batch_by_shape", "iteration_dtype", "make_orthogonal", "orthogonalize"]
 
 _A, _B, _C = 3.4445, -4.7750, 2.0315  # coefficients of Muon's quintic Newton-Schulz polynomial
 _NEWTON_SCHULZ_STEPS = 5
 _MIN_NORM = 1e-7
+_MAX_NORM_RATIO = 2.0
 _BATCH_ELEMENTS = 1 << 23
 """Maximum number of elements in a batch of matrices, because the iteration allocates several copies of the batch."""
 
@@ -32,6 +33,20 @@ def orthogonalize(matrices: Tensor) -> Tensor:
     return x.mT if is_tall else x
 
 
+def make_orthogonal(updates: Tensor) -> None:
+    """Replace each update of a batch [N, rows, columns] in place with its rescaled orthogonal (polar) factor.
+
+    The result's projection onto the update equals the update, unless its norm would be more than twice as large.
+    """
+    tiny = torch.finfo(updates.dtype).tiny
+    norms = torch.linalg.matrix_norm(updates, keepdim=True)
+    directions = updates.div_(norms.clamp(min=tiny))
+    factors = orthogonalize(directions.to(iteration_dtype(updates.device))).to(updates.dtype)
+    factors.div_(torch.linalg.matrix_norm(factors, keepdim=True).clamp(min=tiny))
+    cosines = (factors * directions).sum((1, 2), keepdim=True)
+    torch.mul(factors, norms / cosines.clamp(min=1 / _MAX_NORM_RATIO), out=updates)
+
+
 def iteration_dtype(device: torch.device) -> torch.dtype:
     """Return bfloat16 on GPUs with native support, otherwise float32.
 
@@ -42,12 +57,12 @@ def iteration_dtype(device: torch.device) -> torch.dtype:
     return torch.float32
 
 
-def batch_by_shape(matrices: Iterable[Tensor]) -> Iterator[list[Tensor]]:
+def batch_by_shape(matrices: Iterable[Tensor], max_elements: int = _BATCH_ELEMENTS) -> Iterator[list[Tensor]]:
     """Split matrices into batches of one shape and one device."""
     groups: defaultdict[tuple[torch.Size, torch.device], list[Tensor]] = defaultdict(list)
     for matrix in matrices:
         groups[matrix.shape, matrix.device].append(matrix)
     for (shape, _), group in groups.items():
-        batch_size = max(1, _BATCH_ELEMENTS // max(1, shape.numel()))
+        batch_size = max(1, min(max_elements, _BATCH_ELEMENTS) // max(1, shape.numel()))
         for start in range(0, len(group), batch_size):
             yield group[start : start + batch_size]

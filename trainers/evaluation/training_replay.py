@@ -61,8 +61,8 @@ def _replay_by_retraining(run: RunConfig, traces: list[Trace], run_path: Path) -
     if any(trace.events and trace.events[0]["step"] > 0 for trace in traces):
         raise UserError(f"{run_path}: got a run resumed from a checkpoint, expected one that started at step 0")
     averages_gradients = METHODS.get(run.exchange.method).Options.averages_gradients
-    clips_gradients = run.train.clip is not None or run.train.clip_layers is not None
-    if averages_gradients and (getattr(run.optimizer, "name", None) != "sgd" or clips_gradients):
+    is_nonlinear = run.train.clip is not None or run.train.clip_layers is not None or run.train.orthogonalize
+    if averages_gradients and (getattr(run.optimizer, "name", None) != "sgd" or is_nonlinear):
         raise UserError(
             f"{run_path}: an event trace of {run.exchange.method} cannot be replayed with an optimizer other than plain"
             " SGD; train with exchange.trace: updates"

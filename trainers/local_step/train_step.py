@@ -19,6 +19,7 @@ from gosgd.configs.user_components import import_object
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
+from gosgd.gossip.weights.orthogonal_updates import orthogonalize
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.layer_selection import eval_mode
@@ -102,6 +103,8 @@ class LocalTrainer(TrainingState):
         self.optimizer = optimizers.build(
             run.optimizer, param_groups if regularizer_parameters else param_groups[0]["params"], bare_model
         )
+        if run.train.orthogonalize:
+            orthogonalize(bare_model, self.optimizer)
         self.optimizer_name = getattr(run.optimizer, "name", type(run.optimizer).__name__)
         self._unfrozen_layers = UnfrozenLayers(run.optimizer, self.optimizer, bare_model)
         self._wrapped_model = model

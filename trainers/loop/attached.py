@@ -22,6 +22,7 @@ from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.simulation.central_all_reduce import central_average_hook
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.weights.optimizer_hooks import run_eagerly
+from gosgd.gossip.weights.orthogonal_updates import orthogonalize
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.checkpoints.warm_start import WarmStart
@@ -115,6 +116,8 @@ class AttachedLoop:
             [*regularizers, *objects.values()],
             tree_leaves(epoch_schedulers),
         )
+        if run.train.orthogonalize:  # each model has its own output layer
+            orthogonalize([one for one in tree_leaves(modules) if one not in regularizers], self._optimizers.all)
         profile = create_profiler(run, context.directory, context.job)
         state_class = LoopTrainingState if run.train.replicate == 1 else ReplicatedLoopState
         self.state = state_class(

@@ -39,6 +39,7 @@ from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.peer_exchange import PeerExchange, poll_backoff_s
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.traits.peers import GossipTraits
+from gosgd.gossip.weights.orthogonal_updates import is_orthogonalized
 from gosgd.utils.errors import UserError
 
 _FINGERPRINT_SALT = 0xD110C1
@@ -96,11 +97,15 @@ class AsyncDiLoCo(PeerExchange):
         return self._period_controller.steps
 
     def watch(self, optimizer: Optimizer) -> None:
-        """Register an optimizer; see `Exchange.watch`. Any Muon variant turns `orthogonalize="auto"` off."""
+        """Register an optimizer; see `Exchange.watch`. Orthogonal local updates turn `orthogonalize="auto"` off."""
         super().watch(optimizer)
-        # Muon's updates are already orthogonal, so orthogonalizing them again would cost time for little gain.
-        if any("muon" in cls.__name__.lower() for cls in type(optimizer).__mro__):
-            self.options = self.options.preferring_plain_rule()
+        self._avoid_orthogonalizing_twice()
+
+    def _avoid_orthogonalizing_twice(self) -> None:
+        """Orthogonalizing the sum of orthogonal updates would cost time for little gain."""
+        for optimizer in self._runtime.added.tensors.optimizers:
+            if is_orthogonalized(optimizer) or any("muon" in cls.__name__.lower() for cls in type(optimizer).__mro__):
+                self.options = self.options.preferring_plain_rule()
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         raise UserError("async_diloco cannot record a trace, because compressed updates cannot be replayed")
@@ -109,6 +114,7 @@ class AsyncDiLoCo(PeerExchange):
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job; see `PeerExchange.start`. On resume, all workers load the newest checkpoint's weights."""
+        self._avoid_orthogonalizing_twice()  # a script may call `gosgd.orthogonalize` after `attach`
         received_weights = super().start(steps, interrupted)
         self._workers = [self._count_workers()] * len(self._workers)
         return received_weights

@@ -26,9 +26,7 @@ from gosgd.gossip.methods.async_diloco.host_vector import HostVector
 from gosgd.gossip.methods.async_diloco.packets import Matrix
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.hidden_matrices import hidden_weights
-from gosgd.gossip.weights.orthogonalization import iteration_dtype, orthogonalize
-
-_MAX_NORM_RATIO = 2.0
+from gosgd.gossip.weights.orthogonalization import make_orthogonal
 
 
 class OuterRule(NamedTuple):
@@ -91,7 +89,7 @@ class OuterStep:
         if rule.orthogonalize:
             for matrix in matrices:
                 pseudo_grad = matrix.of(values)
-                make_orthogonal(pseudo_grad)
+                make_orthogonal(pseudo_grad[None])
                 _apply_nesterov(pseudo_grad, matrix.of(momentum), rule.momentum, rule.lr / retained_fraction)
         else:
             for span in self._gaps(untrained):
@@ -124,17 +122,6 @@ class OuterStep:
     def reset_state(self) -> None:
         for state in self._host_states:
             state.clear()
-
-
-def make_orthogonal(progress: Tensor) -> None:
-    """Replace a pseudo-gradient matrix in place with its orthogonal (polar) factor, rescaled to a similar norm."""
-    tiny = torch.finfo(progress.dtype).tiny
-    norm = torch.linalg.matrix_norm(progress)
-    direction = progress.div_(norm.clamp(min=tiny))
-    factor = orthogonalize(direction.to(iteration_dtype(progress.device))[None])[0].to(progress.dtype)
-    factor.div_(torch.linalg.matrix_norm(factor).clamp(min=tiny))
-    cosine = (factor * direction).sum()
-    torch.mul(factor, norm / cosine.clamp(min=1 / _MAX_NORM_RATIO), out=progress)
 
 
 def _apply_nesterov(pseudo_grad: Tensor, momentum_buffer: Tensor, momentum: float, lr: float) -> None:

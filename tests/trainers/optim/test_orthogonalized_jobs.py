@@ -1,0 +1,94 @@
+"""`train.orthogonalize` in the built-in trainer and in a loop, against one process that uses the SVD."""
+
+import json
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from support.commands import main
+from support.loop_jobs import summary, train, weights
+from support.orthogonal_training import backward, network, step_by_svd
+
+pytestmark = pytest.mark.slow
+STEPS = 6
+COMMON = {
+    "name": "job",
+    "exchange": {"method": "fully_sync"},
+    "train": {"steps": STEPS, "orthogonalize": True},
+    "run": {"workers": 1, "tensorboard": False},
+}
+SECTIONS = {
+    "loop.yaml": {"loop": {"name": "support.orthogonal_training:loop", "batch_size": 48}},
+    "built_in.yaml": {
+        "data": {"name": "support.orthogonal_training:datasets", "batch_size": 48},
+        "model": {"name": "support.orthogonal_training:network"},
+        "optimizer": {"name": "adamw", "lr": 0.01, "weight_decay": 0.5},
+    },
+}
+
+
+@pytest.fixture(autouse=True)
+def jobs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, sections in SECTIONS.items():
+        Path(name).write_text(yaml.dump(COMMON | sections))
+
+
+def assert_trained_on_whole_batches(run):
+    model = network()
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=0.5)
+    for _ in range(STEPS):
+        backward(model)
+        step_by_svd(model, optimizer.step, 0.005)
+    torch.testing.assert_close(weights(run), model.state_dict(), rtol=0, atol=2e-4)
+
+
+nightly = partial(pytest.param, marks=pytest.mark.nightly)
+
+
+@pytest.mark.parametrize(
+    ("job", "settings"),
+    [
+        ("built_in.yaml", "exchange.method=gosgd train.replicate=2"),
+        ("loop.yaml", "exchange.method=gosgd train.replicate=2"),
+        nightly("built_in.yaml", "run.workers=2 data.batch_size=24"),
+        nightly("built_in.yaml", "run.workers=2 data.batch_size=24 exchange.method=balanced_sync"),
+        nightly("built_in.yaml", "data.batch_size=24 train.grad_accum_steps=2 exchange.method=async_diloco"),
+    ],
+)
+def test_job_has_the_weights_of_one_process(job, settings):
+    train("run", *settings.split(), job=job)
+    assert_trained_on_whole_batches("run")
+
+
+def test_resumed_job_has_the_weights_of_one_process():
+    settings = "run.workers=2", "loop.batch_size=24", "--resume=auto"
+    train("run", *settings, "loop.stop_at=1")
+    assert not Path("run/final/model.safetensors").exists() or summary("run")["steps"] < STEPS
+    train("run", *settings, "loop.stop_at=null")
+    assert_trained_on_whole_batches("run")
+
+
+def test_gosgd_can_be_replayed_but_averaged_gradients_need_recorded_updates(capfd):
+    settings = "run.workers=2", "data.batch_size=8", "exchange.trace=events", "optimizer={name: sgd}"
+    train("gossip", "exchange={method: gosgd, rho: 1}", *settings, job="built_in.yaml")
+    assert main(["replay", "gossip"]) == 0
+    train("ddp", *settings, job="built_in.yaml")
+    assert main(["replay", "ddp"]) == 2
+    assert "train with exchange.trace: updates" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("train.shard=2", "train.orthogonalize: got true with shard=2"),
+        ("model=" + json.dumps({"name": "mlp", "hidden": []}), "without hidden weight matrices"),
+    ],
+    ids=["shard", "linear_model"],
+)
+def test_job_is_rejected_before_anything_is_written(setting, message, capfd):
+    assert main(["train", "built_in.yaml", "run.dir=run", setting]) == 2
+    assert message in capfd.readouterr().err
+    assert not Path("run").exists()
