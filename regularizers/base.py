@@ -115,6 +115,8 @@ class Regularizer(nn.Module):
     """Whether the loss needs class labels of shape [batch]. If False, the targets only determine the loss's device."""
     _is_built_in: ClassVar[bool] = False
     """If True, `observe` gets the raw activations. If False, it gets a safe copy: upcast to float32 and unpadded."""
+    _keeps_layout: ClassVar[bool] = False
+    """Whether the state has the traced shape of a sample, so that padded outputs must not be transposed."""
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
@@ -241,6 +243,10 @@ class Regularizer(nn.Module):
         """Leave out the earlier passes, except inside `average_passes`, as runs of gosgd 0.12 and earlier did."""
         self._recorder.only_last_pass = True
 
+    def mask_only_features_last(self) -> None:
+        """Include the padding in 1D convolutions and in REVE's pooling, as runs of gosgd 0.12 and earlier did."""
+        self._recorder.masks_all_layouts = False
+
     def set_mask(self, mask: Tensor, relative_length: Tensor | None = None) -> None:
         """Set the padding mask for the next forward pass. Not needed if the model is called with an `attention_mask`.
 
@@ -257,6 +263,8 @@ class Regularizer(nn.Module):
         return self._recorder.padding.has_seen_mask
 
     def _observe_safely(self, observation: Observation) -> Any:
+        if not (self._is_built_in and self._keeps_layout):
+            observation = observation.with_units_last()
         layer, inputs, output, self._has_units_last, mask = observation
         self._token_mask = mask if self._is_built_in else None
         if not self._is_built_in:

@@ -76,6 +76,7 @@ class MutualInformation(Regularizer):
     needs_classes = True
     options: MutualInformationConfig
     _is_built_in = True
+    _keeps_layout = True
 
     def __init__(self, model: nn.Module, *, example_inputs: Tensor | None = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)

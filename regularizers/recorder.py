@@ -22,6 +22,7 @@ from gosgd.regularizers.padding import PaddingMaskTracker
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
+_CHANNELS_FIRST_LAYERS = (nn.Conv1d, nn.ConvTranspose1d, nn.BatchNorm1d, nn.GroupNorm)
 _UNUSED_LAYER_PATIENCE = 50
 """Warn of a layer that is missing from this many first batches. Stochastic depth and experts skip layers briefly."""
 
@@ -33,7 +34,17 @@ class Observation(NamedTuple):
     inputs: tuple[Any, ...]
     output: Tensor
     has_units_last: bool  # whether `output` is [batch, ..., features] rather than [batch, channels, ...]
-    mask: Tensor | None  # [batch, seq]; False marks padding
+    mask: Tensor | None  # [batch, seq], or [batch, 1, seq] if the channels come first; False marks padding
+
+    def with_units_last(self) -> Observation:
+        """Turn a padded [batch, channels, seq] into [batch, seq, channels]."""
+        if self.mask is None or self.mask.dim() == 2:
+            return self
+        shape = self.mask[:, 0].shape
+        inputs = tuple(
+            x.mT if isinstance(x, Tensor) and x.dim() == 3 and x.shape[::2] == shape else x for x in self.inputs
+        )
+        return Observation(self.layer, inputs, self.output.mT, True, self.mask[:, 0])
 
 
 class Recorder:
@@ -45,6 +56,7 @@ class Recorder:
         before_first_pass: one-time callback that gets the model's arguments before the first pass with gradients.
         current: the record that hooks write to.
         only_last_pass: whether each pass outside `keep_passes` replaces the earlier ones.
+        masks_all_layouts: whether a padding mask also applies to 1D convolutions and to REVE's pooling.
     """
 
     def __init__(self, model: nn.Module, observe: Callable[[Observation], Any]) -> None:
@@ -52,6 +64,7 @@ class Recorder:
         self.padding = PaddingMaskTracker(model)
         self.before_first_pass: Callable[[tuple[Any, ...], dict[str, Any]], None] | None = None
         self.only_last_pass = False
+        self.masks_all_layouts = True
         self._observe = observe
         self._includes_frozen = False  # whether to also record layers that are in eval mode
         self._hooks = LayerHooks(model, {}, {}, self._wants, self._receive)
@@ -183,13 +196,13 @@ class Recorder:
         features_last = is_features_last(module, output) if call.point is None else call.point.axis == -1
         # Disable torch function modes, so that the regularizer's own ReLU calls are not mistaken for the model's.
         with torch.autocast(output.device.type, enabled=False), torch._C.DisableTorchFunction():
-            observation = self._align_mask(Observation(call.name, inputs, output, features_last, mask))
+            observation = self._align_mask(Observation(call.name, inputs, output, features_last, mask), module)
             if observation.mask is not None:
                 record.masked.add(call.name)
             record.batch_sizes += [*output.shape[:1], *observation.output.shape[:1]]
             record.seen.setdefault(call.name, []).append(self._observe(observation))
 
-    def _align_mask(self, observation: Observation) -> Observation:
+    def _align_mask(self, observation: Observation, module: nn.Module) -> Observation:
         layer, inputs, output, has_units_last, mask = observation
         if mask is not None and has_units_last and self.padding.is_time_first(layer, output, mask):
             inputs = tuple(
@@ -198,6 +211,9 @@ class Recorder:
             return observation._replace(inputs=inputs, output=output.transpose(0, 1))
         if mask is None or (has_units_last and output.dim() > 2 and output.shape[:2] == mask.shape):
             return observation
+        has_channels = self.masks_all_layouts and not has_units_last and isinstance(module, _CHANNELS_FIRST_LAYERS)
+        if has_channels and output.dim() == 3 and output.shape[::2] == mask.shape:
+            return observation._replace(mask=mask[:, None])
         if output.dim() == 2 and len(output) == len(mask):  # pooled to one row per sequence, so there is no padding
             return observation._replace(mask=None)
         if output.dim() == 2 and len(output) == mask.numel():  # flattened to [batch * seq, features], as in OPT

@@ -35,12 +35,16 @@ PER_TOKEN_TARGETS_MESSAGE = (
 )
 
 
-def max_plus_min(scores: Tensor) -> Tensor:
+def max_plus_min(scores: Tensor, mask: Tensor | None = None) -> Tensor:
     """Pool class scores over spatial positions by adding their maximum and minimum (WELDON pooling).
 
     Args:
         scores: [..., positions, classes].
+        mask: [..., positions]; False marks padding.
     """
+    if mask is not None:  # repeat a token's scores in place of the padding, which changes neither extreme
+        is_token = mask.expand(scores.shape[:-1])[..., None]
+        scores = torch.where(is_token, scores, scores.take_along_dim(is_token.int().argmax(-2, keepdim=True), -2))
     return scores.amax(-2) + scores.amin(-2)
 
 
@@ -53,6 +57,7 @@ def reve_loss_from_samples(
     mixture: bool = True,
     floor: float = VARIANCE_FLOOR,
     pooling: Literal["none", "max_plus_min", "mean"] = "none",
+    mask: Tensor | None = None,
 ) -> Tensor:
     """Return the REVE loss of noisy features z: cross-entropy plus an entropy estimate (Blot's thesis, eq. 5.13).
 
@@ -64,13 +69,18 @@ def reve_loss_from_samples(
         weight, bias: the classifier's parameters, [classes, D] and [classes].
         targets: class labels, [K].
         pooling: how the model pools its logits over positions.
+        mask: [K, positions]; False marks padding, which is left out of the pooling and the density.
     """
     logits = functional.linear(z, weight, bias)
-    if pooling != "none":
-        logits = max_plus_min(logits) if pooling == "max_plus_min" else logits.mean(-2)
+    if pooling == "max_plus_min":
+        logits = max_plus_min(logits, mask)
+    elif pooling == "mean" and mask is not None:
+        logits = torch.where(mask[..., None], logits, 0.0).sum(-2) / mask.sum(-1, keepdim=True).clamp_min(1)
+    elif pooling == "mean":
+        logits = logits.mean(-2)
     labels = targets.expand(len(z), -1).flatten()
     classification_loss = functional.cross_entropy(logits.flatten(0, 1), labels)
-    samples = z.flatten(0, -2)
+    samples = (z if mask is None else z[:, mask]).flatten(0, -2)
     return classification_loss - log_density(samples, mixture, floor).sum() / len(samples)
 
 
@@ -114,7 +124,7 @@ class ReveConfig(RegularizerConfig):
         variable: `z`, the part of the representation that the classifier uses, or `y`, the whole representation.
         density: density of each coordinate: a `mixture` of two Gaussians, or a single `gaussian`.
         refresh: batches between two decompositions of the classifier's weights.
-        pooling: pooling of a convolutional classifier's scores over positions, as in the model.
+        pooling: pooling of the classifier's scores over positions or tokens, as in the model.
         variance_floor: smallest variance of a fitted Gaussian.
     """
 
@@ -218,19 +228,19 @@ class Reve(Regularizer):
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor | _PerTokenLogits:
         """Return the classifier's input, [batch, features] or [batch, positions, features]."""
         features = at_least_float32(inputs[0])
-        if not isinstance(self.layers[layer], nn.Linear):
+        if not isinstance(self.layers[layer], nn.Linear) and self._token_mask is None:
             return features.flatten(2).mT
         if features.dim() == 3:
             return _PerTokenLogits(features, output.detach(), self._token_mask)
         return features.flatten(1, -2) if features.dim() > 2 else features
 
-    def _classifier_input(self, observation: Tensor | _PerTokenLogits) -> Tensor:
-        """Return the classifier's input, restricted to the token whose logits the model returned, if there is one.
+    def _classifier_input(self, observation: Tensor | _PerTokenLogits) -> tuple[Tensor, Tensor | None]:
+        """Return the classifier's input and its mask, or only the token whose logits the model returned, if any.
 
         GPT-2 and Llama sequence classifiers compute logits for all tokens, but return only the last token's logits.
         """
         if isinstance(observation, Tensor):
-            return observation
+            return observation, None
         h, token_logits, mask = observation
         if (logits := self._pass.logits) is not None and logits.shape == token_logits[:, 0].shape:
             matches = (token_logits == logits[:, None]).all(2)
@@ -239,13 +249,8 @@ class Reve(Regularizer):
             if self._selects_token is not False:
                 # In half precision, several positions may have equal logits. Take the last one that is not padding.
                 priority = torch.arange(1, h.shape[1] + 1, device=h.device) + (0 if mask is None else h.shape[1] * mask)
-                return h.take_along_dim((matches * priority).argmax(1)[:, None, None], dim=1).squeeze(1)
-        if mask is not None:
-            self._recorder.warn_once(
-                "REVE ignores the padding mask for this model: it pools the logits of all positions, including the"
-                " padding"
-            )
-        return h
+                return h.take_along_dim((matches * priority).argmax(1)[:, None, None], dim=1).squeeze(1), None
+        return h, mask if self._recorder.masks_all_layouts else None
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Return the REVE loss, keyed by the classifier's name. If the classifier ran several times, use the mean.
@@ -266,10 +271,10 @@ class Reve(Regularizer):
         for handle in self._order_hooks:  # the classifier is confirmed to run last, so stop tracking the call order
             handle.remove()
         self._order_hooks = []
-        call_losses = [self._loss(self._classifier_input(call), targets.flatten()) for call in seen[self._name]]
+        call_losses = [self._loss(*self._classifier_input(call), targets.flatten()) for call in seen[self._name]]
         return {self._name: torch.stack(call_losses).mean()}
 
-    def _loss(self, h: Tensor, targets: Tensor) -> Tensor:
+    def _loss(self, h: Tensor, mask: Tensor | None, targets: Tensor) -> Tensor:
         options, head = self.options, self.layers[self._name]
         weight, bias = _weight_and_bias(head)
         noise_std = options.variance**0.5
@@ -289,6 +294,7 @@ class Reve(Regularizer):
             mixture=options.density == "mixture",
             floor=options.variance_floor,
             pooling=options.pooling if h.dim() > 2 else "none",
+            mask=mask,
         )
 
     def _row_space(self, head: nn.Module) -> Tensor:

@@ -105,7 +105,7 @@ def _process_bucket(calls: Sequence[_SavedActivations]) -> Iterator[tuple[Tensor
         count: int | Tensor = shape.numel()
         if call.complete is not None:  # the gradients at padded positions are already 0
             losses = losses.view(shape) * call.complete
-            count = call.complete.sum().clamp_min(1) * shape[1:].numel()
+            count = call.complete.sum().clamp_min(1) * (shape.numel() // call.complete.numel())
         grad_beta = grad_beta.view(shape).sum_to_size(call.beta.shape)
         yield loss_with_gradient(call.rows, losses.sum(), grad_rows.view_as(call.rows), call.beta, grad_beta), count
 
@@ -131,6 +131,7 @@ class VarianceConstancy(Regularizer):
     Options = VarianceConstancyConfig
     options: VarianceConstancyConfig
     _is_built_in = True
+    _keeps_layout = True
 
     def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)

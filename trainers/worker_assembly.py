@@ -36,6 +36,8 @@ from gosgd.trainers.worker.services import WorkerServices
 from gosgd.trainers.worker.training_state import TrainingState
 
 _log = logging.getLogger("gosgd")
+_MASKS_ALL_LAYOUTS_SINCE = 13
+"""The first version of the run directory whose regularizers leave out the padding of convolutions."""
 _FOLLOWER_TIMEOUT = timedelta(days=20)
 """Followers wait on the CPU for a loop's `evaluate`, which has no time limit. They die with their leader."""
 
@@ -65,6 +67,9 @@ class WorkerAssembly:
     ) -> None:
         self.model, self.regularizers, self.device = model, regularizers, device
         self._directory = directory
+        if directory.first_version() < _MASKS_ALL_LAYOUTS_SINCE:
+            for regularizer in regularizers:
+                regularizer.mask_only_features_last()
         self.exchange: gossip.Exchange | None
         self.replication: Replication | None = None
         self.sampler_id, self.writers = WorkerId(job.rank, 0), ShardWriters()

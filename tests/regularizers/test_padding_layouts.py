@@ -4,7 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from gosgd.regularizers import MeanSquare, Shade, VarianceConstancy
+from gosgd.regularizers import Edm, MeanSquare, MutualInformation, Reve, Shade, VarianceConstancy
+from gosgd.regularizers.densities import log_density
 
 BATCH = 4
 
@@ -79,3 +80,81 @@ def test_the_layout_of_a_square_batch_is_found_in_a_compiled_model():
         (torch.compile(model, backend="eager", fullgraph=True) if is_compiled else model)(x)
         penalties.append(square(None))
     torch.testing.assert_close(*penalties)
+
+
+class Pointwise(nn.Module):
+    """Classifies each token, with linear layers or with the equivalent convolutions, and returns the mean logits."""
+
+    def __init__(self, has_convolutions):
+        super().__init__()
+        torch.manual_seed(0)
+        self.has_convolutions = has_convolutions
+        self.hidden, self.head = nn.Linear(8, 6), nn.Linear(6, 3)
+        for name in ("hidden", "head") if has_convolutions else ():
+            linear = self.get_submodule(name)
+            convolution = nn.Conv1d(linear.in_features, linear.out_features, 1)
+            convolution.load_state_dict({"weight": linear.weight[..., None], "bias": linear.bias})
+            setattr(self, name, convolution)
+
+    def forward(self, x):
+        if self.has_convolutions:
+            return self.head(self.hidden(x.mT).relu()).mean(2)
+        return self.head(self.hidden(x).relu()).mean(1)
+
+
+class SumOfCubes(MeanSquare):
+    def observe(self, layer, inputs, output):
+        return output.pow(3).sum() + inputs[0].sum(), 1
+
+
+def penalty_of(model, kind, x, mask, **options):
+    torch.manual_seed(0)
+    regularizer = kind(model, example_inputs=x, weight=1.0, **options)
+    regularizer.set_mask(mask)
+    model(x)
+    return regularizer(torch.arange(BATCH) % 3)
+
+
+@pytest.mark.parametrize("length", [5, 6])
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [(MeanSquare, {}), (Shade, {}), (VarianceConstancy, {}), (Edm, {"groups": 2}), (SumOfCubes, {})],
+)
+def test_a_convolution_is_masked_like_a_linear_layer(kind, options, length, caplog):
+    penalties = [penalty_of(Pointwise(is_conv), kind, *batch(length), **options) for is_conv in (False, True)]
+    torch.testing.assert_close(*penalties)
+    assert not caplog.messages
+
+
+def test_mutual_information_does_not_see_the_padding_of_a_convolution():
+    x, mask = batch(5)
+    other_x = torch.where(mask[..., None], x, 9.0)
+    penalties = [penalty_of(Pointwise(True), MutualInformation, one, mask, toward="label") for one in (x, other_x)]
+    torch.testing.assert_close(*penalties)
+
+
+@pytest.mark.parametrize("has_convolutions", [False, True])
+@pytest.mark.parametrize("pooling", ["mean", "max_plus_min"])
+def test_reve_pools_only_the_tokens(pooling, has_convolutions, caplog):
+    x, mask = batch(5)
+    mask[0] = mask[0].flip(0)  # padding on the left
+    reference = Pointwise(False)
+    features = [reference.hidden(row[keep]).relu() for row, keep in zip(x, mask, strict=True)]
+    scores = [reference.head(row) for row in features]
+    logits = torch.stack([row.mean(0) if pooling == "mean" else row.amax(0) + row.amin(0) for row in scores])
+    tokens = torch.cat(features)
+    entropy = -log_density(tokens).sum() / len(tokens)
+    expected = nn.functional.cross_entropy(logits, torch.arange(BATCH) % 3) + entropy
+
+    penalty = penalty_of(Pointwise(has_convolutions), Reve, x, mask, pooling=pooling, variance=0, variable="y", draws=1)
+    torch.testing.assert_close(penalty, expected)
+    assert not caplog.messages
+
+
+def test_a_run_of_an_earlier_release_keeps_the_padding_of_convolutions():
+    model, (x, mask) = Pointwise(True), batch(5)
+    square = MeanSquare(model, weight=1.0)
+    square.mask_only_features_last()
+    square.set_mask(mask)
+    model(x)
+    torch.testing.assert_close(square(None), Pointwise(False).hidden(x).square().mean())
