@@ -20,6 +20,13 @@ from gosgd.utils.errors import UserError, describe, suggestion
 _log = logging.getLogger("gosgd")
 
 CHECKS = {
+    "altered_chats": "The chat template drops something that the conversations contain, or an answer has a weight that"
+    " gosgd cannot apply.",
+    "ambiguous_data": "The data does not say how to read it: which column is the target, which test column"
+    " is which feature, whether the last row is a total, what a point in a number means, or which value is white.",
+    "different_code": "The hosts of a YAML job have different versions of your modules.",
+    "no_stop_token": "No stop token ends the answers of a chat, so the model would not learn to stop.",
+    "wrong_tokenizer": "A pretrained language model would get token ids that its own tokenizer does not produce.",
     "different_held_out_data": "The workers hold different held-out sets, and the metrics would cover only one.",
     "incomplete_final_model": "A worker has finished training, but neither its last message nor a checkpoint has"
     " brought its weights into the final model. The model is saved all the same.",
@@ -46,6 +53,20 @@ CHECKS = {
 
 class FailedCheckError(UserError):
     """A named check has stopped the job."""
+
+
+class Violation(str):
+    """A warning about the input that fails the check `check` if a new job is to train on it.
+
+    The readers also serve commands such as `gosgd preview`, and runs that are resumed, which only print it.
+    """
+
+    check: str
+
+    def __new__(cls, text: str, check: str = "") -> Violation:  # pickle passes only the text, and then sets `check`
+        violation = super().__new__(cls, text)
+        violation.check = check
+        return violation
 
 
 def check_names(names: str | Iterable[str]) -> list[str]:
@@ -89,6 +110,11 @@ class Checks:
         if self._failure is None:
             self._failure = error
             self.request_stop()
+
+    def fail_violations(self, warnings: Iterable[str | None]) -> None:
+        for warning in warnings:
+            if isinstance(warning, Violation):
+                self.fail(warning.check, warning)
 
     def raise_deferred(self) -> None:
         """Raise the error of the first check that has requested a stop, if there is one."""

@@ -20,6 +20,7 @@ from gosgd.launch.jobs.yaml_plan import YamlPlan, make_plan
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 
 PER_HOST_KEYS = (
@@ -68,6 +69,7 @@ def plan_with_host_settings(
             plan = _plan_in_local_directory(loaded, job, workers)
         except UserError as error:  # hide the temporary file's path from the error message
             raise UserError(re.sub(rf"{re.escape(config_path)}(:\d+)?", "the job", str(error))) from None
+    plan.local_files().check_same_code(job.files, Checks(plan.run.run.allow))
     if plan.parameters != job.parameters:
         raise UserError(
             f"got a model with {plan.parameters:,} parameters on this host and {job.parameters:,} in the job,"

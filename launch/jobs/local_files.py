@@ -18,6 +18,7 @@ from pydantic import BaseModel
 
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.imported_modules import ScriptCommand, imported_names, module_files, user_import_roots
+from gosgd.utils.checks import Checks
 
 _BLOCK_BYTES = 1 << 16
 _SAMPLED_BLOCKS = 64  # evenly spaced blocks hashed per file; files of up to 4 MiB are hashed in full
@@ -70,6 +71,14 @@ class LocalFiles(BaseModel):
     def mismatched_modules(self, job_files: LocalFiles) -> list[str]:
         """Return the modules whose digests differ between two hosts, ignoring those that only one host has hashed."""
         return _mismatched_names(self.code, job_files.code)
+
+    def check_same_code(self, job_files: LocalFiles, checks: Checks) -> None:
+        if modules := self.mismatched_modules(job_files):
+            checks.fail(
+                "different_code",
+                f"got different code on this host than on the first host of the job, in {', '.join(modules)}; expected"
+                " copies of the first host's files, because all hosts train one model",
+            )
 
     def warn_of_differences(self, job_files: LocalFiles) -> None:
         """Warn about code and data files that differ from the first host's."""

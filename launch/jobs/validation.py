@@ -45,7 +45,7 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
                 raise
             skip_reason = error.__cause__.search_details
         else:
-            run_checks(loaded, components.exchange, components.model, components.steps)
+            run_checks(loaded, components.exchange, components, components.steps)
             print_component_notices(run, components)
             print_config_warnings(loaded, components.exchange)
             for line in format_regularized_layers(run, components.regularizers):

@@ -28,6 +28,7 @@ from gosgd.launch.workers.yaml_worker import train_under_torchrun
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_data import store_encoding, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 
 
@@ -94,7 +95,9 @@ class YamlJobDefinition(JobDefinition):
             loaded = replace(self, resume=NOT_RESUMED).read()
         load_method_traits(loaded).check_network()
         proposal.check_settings(loaded.config, str(loaded.path))
-        hash_user_files(loaded.config).warn_of_differences(proposal.files)
+        files = hash_user_files(loaded.config)
+        files.check_same_code(proposal.files, Checks(loaded.config.run.allow))
+        files.warn_of_differences(proposal.files)
         if holds_settings(directory.resolved, proposal.config):
             directory.check_owner()
         else:

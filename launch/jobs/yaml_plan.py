@@ -318,7 +318,7 @@ def visible_gpu_count(run: RunConfig) -> int:
 
 
 def run_checks(
-    loaded: LoadedConfig[RunConfig], exchange: MethodConfig, model: nn.Module | None, steps: int | None
+    loaded: LoadedConfig[RunConfig], exchange: MethodConfig, components: Components | None, steps: int | None
 ) -> None:
     """Run the named checks that need no worker. For `steps`, see `MethodConfig.find_separation`."""
     run = loaded.config
@@ -326,9 +326,10 @@ def run_checks(
     with locate_errors(loaded, "exchange"):
         if problem := exchange.find_separation(run.run.workers, run.seed, steps):
             checks.fail("separate_models", problem)
-    if model is not None:
+    if components is not None:
         with locate_errors(loaded, "model"):
-            check_weight_precision(run, model, checks)
+            check_weight_precision(run, components.model, checks)
+        checks.fail_violations([*components.data.warnings, tokenizer_warning(components.model, components.data)])
 
 
 def print_config_warnings(loaded: LoadedConfig[RunConfig], exchange: MethodConfig | None) -> None:
@@ -453,7 +454,7 @@ def make_plan(
     if not plan.is_finished():
         directory.check_room(_final_model_bytes(run, model, flat), "run.dir")
     if not _continues_training(plan):
-        run_checks(loaded, exchange, model, steps if job is None else None)
+        run_checks(loaded, exchange, components, steps if job is None else None)
     _print_changed_settings(plan)
     print_component_notices(run, components, has_checkpoint=any(directory.checkpoints.glob("worker-*/step-*")))
     # Under torchrun this process goes on to train, so skip the topology warnings: computing them calls the user's

@@ -17,6 +17,7 @@ from gosgd.trainers.checkpoints.adapters import is_instance
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.hub.image_processor import ImageInputSpec, save_image_processor
 from gosgd.trainers.hub.tokenizer import Tokenizer, byte_tokenizer, load_tokenizer
+from gosgd.utils.checks import Violation
 from gosgd.utils.errors import UserError
 
 
@@ -43,20 +44,20 @@ def tokenizer_warning(model: nn.Module, data: Data) -> str | None:
         return None
     name = base_model.name_or_path
     vocab_size = len(base_model.get_input_embeddings().weight)
-    advice = f"set data.tokenizer={name}"
-    if data.tokenizer is not None:
-        model_tokenizer = None if data.tokenizer.name_or_path == name else _load_model_tokenizer(base_model)
-        if model_tokenizer is None or model_tokenizer.get_vocab().items() <= data.tokenizer.get_vocab().items():
+    tokenizer = byte_tokenizer() if data.tokenizer is None and data.bytes_per_token == 1 else data.tokenizer
+    model_tokenizer = None if tokenizer is None or tokenizer.name_or_path == name else _load_model_tokenizer(base_model)
+    if model_tokenizer is not None:
+        if model_tokenizer.get_vocab().items() <= tokenizer.get_vocab().items():
             return None
-        actual_tokens = f"the ids of {data.tokenizer.name_or_path or 'another tokenizer'}"
-    elif data.bytes_per_token == 1:
-        actual_tokens = "bytes"
-    elif data.classes < 0.9 * vocab_size:
-        actual_tokens = f"ids below {data.classes:,} of its {vocab_size:,}, which may be of another tokenizer,"
-        advice = f"check them, or read the text with data.name=text data.tokenizer={name}"
-    else:
-        return None
-    return f"the pretrained model {name} gets {actual_tokens} instead of the ids of its own tokenizer; {advice}"
+        tokens = "bytes" if data.tokenizer is None else f"the ids of {tokenizer.name_or_path or 'another tokenizer'}"
+        problem = f"the pretrained model {name} gets {tokens} instead of the ids of its own tokenizer"
+        return Violation(f"{problem}; set data.tokenizer={name}", "wrong_tokenizer")
+    if data.tokenizer is None and data.classes < 0.9 * vocab_size:  # a token file does not name its tokenizer
+        return (
+            f"the pretrained model {name} gets ids below {data.classes:,} of its {vocab_size:,}, which may be of"
+            f" another tokenizer; check them, or read the text with data.name=text data.tokenizer={name}"
+        )
+    return None
 
 
 def _load_model_tokenizer(model: Any) -> Tokenizer | None:

@@ -89,3 +89,17 @@ def test_joining_host_with_different_labels_logs_warning(host, address):
     b.start("train", "--join", address, "data.path=copy.csv")
     b.says("joining the job")
     assert "warning: this host has different data from the first host of the job, in data.path;" in b.errors()
+
+
+@pytest.mark.slow
+@needs_nixl
+def test_joining_host_with_another_model_module_is_rejected(host, address):
+    a, b = host("a"), host("b")
+    for one, activation in ((a, "ReLU"), (b, "Tanh")):
+        layers = f"nn.Flatten(), nn.Linear(64, 10), nn.{activation}()"
+        (one.folder / "net.py").write_text(f"from torch import nn\ndef build():\n    return nn.Sequential({layers})\n")
+    a.begin(address, "--workers", "1", "data={name: digits}", "model={name: 'net:build'}", "train.steps=1000000")
+    a.trains((0, 0))
+    b.start("train", "--join", address)
+    b.says("got different code on this host than on the first host of the job, in net.py")
+    assert b.command.wait() == 2

@@ -164,7 +164,7 @@ def dry_run(capsys, *overrides):
 
 
 @pytest.mark.slow
-def test_mismatched_tokenizer_triggers_a_warning(capsys):
+def test_mismatched_tokenizer_stops_the_job(capsys):
     make_tokenizer(280).save_pretrained("other")
     for overrides in (
         [CUSTOM, "data.context=16"],
@@ -172,8 +172,9 @@ def test_mismatched_tokenizer_triggers_a_warning(capsys):
         ["data.tokenizer=other", "data.context=16"],
     ):
         code, said = dry_run(capsys, *overrides)
-        assert code == 0, said
+        assert code == 2, said
         assert "instead of the ids of its own tokenizer; set data.tokenizer=" in said
+        assert dry_run(capsys, *overrides, "run.allow=[wrong_tokenizer]")[0] == 0
     for overrides in (["model.lora=true"], ["model={name: gpt}", "data.tokenizer=tiny"]):
         code, said = dry_run(capsys, *overrides)
         assert code == 0

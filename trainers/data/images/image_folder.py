@@ -35,6 +35,7 @@ from gosgd.trainers.data.sampling.loader_process import default_loader_workers
 from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, SampleSource, TensorSource
 from gosgd.trainers.data.sampling.stratified_split import stratified_split
 from gosgd.trainers.data.summary_line import name_list, pluralize, summary_line
+from gosgd.utils.checks import Violation
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
 
@@ -189,10 +190,8 @@ def _load_image_folder(config: ImageFolderConfig, classes: list[str] | None) -> 
             " val/val_annotations.txt has its classes, name it in data.test_labels"
         )
     if config.white is None and max_pixel is not None and 16 * max_pixel < infer_white_level(max_pixel):
-        warnings.append(
-            f"the brightest pixel found is {max_pixel:g} of {white_level:g}, so the images are nearly black; set"
-            " data.white"
-        )
+        problem = f"the brightest pixel found is {max_pixel:g} of {white_level:g}, so the images are nearly black"
+        warnings.append(Violation(f"{problem}; set data.white", "ambiguous_data"))
     return RawData(
         train,
         test,

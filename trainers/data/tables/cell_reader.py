@@ -30,6 +30,7 @@ from gosgd.trainers.data.tables.categories import Categories, as_text
 from gosgd.trainers.data.tables.columns import Columns
 from gosgd.trainers.data.tables.csv_file import CsvTable
 from gosgd.trainers.data.tables.currencies import Currencies
+from gosgd.utils.checks import Violation
 from gosgd.utils.errors import UserError, clip
 
 _MIN_ROWS_FOR_TOTALS_CHECK = 10
@@ -143,10 +144,8 @@ class CellReader:
             and y[-1] not in y[:-1]
             and math.isclose(y[-1], y[:-1].sum(), rel_tol=1e-4)
         ):
-            self.file.warnings.append(
-                f"{self.file.place(len(y) - 1)}: the last target is the sum of all others; if this row is a total,"
-                " remove it"
-            )
+            problem = "the last target is the sum of all others; if this row is a total, remove it"
+            self.file.warnings.append(Violation(f"{self.file.place(len(y) - 1)}: {problem}", "ambiguous_data"))
 
     def _warn_about_imputation(self) -> None:
         if self._missing:
@@ -178,12 +177,9 @@ class CellReader:
         # Do not assume a decimal point for a price such as $1.234, because few prices have three decimals.
         if fallback is None and (separator == "comma" or is_currency_amount(ambiguous)):
             raise UserError(f"{message}; set data.decimal to comma or point")
-        may_use_decimal_comma = "comma" in (fallback, locale_decimal, separator)
-        if may_use_decimal_comma:
-            assumed_mark = fallback or "point"
-            self.file.warnings.append(
-                f"{message}, and was read with a decimal {assumed_mark}; set data.decimal to choose"
-            )
+        if "comma" in (fallback, locale_decimal, separator):
+            warning = f"{message}, and was read with a decimal {fallback or 'point'}; set data.decimal to choose"
+            self.file.warnings.append(warning if fallback else Violation(warning, "ambiguous_data"))
         return fallback
 
     def _encode_features(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:

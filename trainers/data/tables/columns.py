@@ -21,6 +21,7 @@ from gosgd.trainers.data.preprocessing import TableLayout
 from gosgd.trainers.data.summary_line import name_list
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.options import TableConfig
+from gosgd.utils.checks import Violation
 from gosgd.utils.errors import UserError, clip, suggestion
 
 _ID_WORDS = ("#", "id", "idx", "index", "row", "rowid", "rownames", "no", "nr", "num", "number", "sno", "serial")
@@ -211,10 +212,11 @@ def _match_by_name(
             f"{file.path}: has the columns {name_list(file.names)}, expected one called {name} as in"
             f" {train.path}{suggestion(train.names[missing], file.names)}"
         )
-    file.warnings.append(
-        f"{file.path} has {file.name(missing)} where {train.path} has {name}, so the columns were matched by position;"
-        " give them the same names"
+    problem = (
+        f"{file.path} has {file.name(missing)} where {train.path} has {name}, so the columns can only be matched by"
+        " position; give them the same names"
     )
+    file.warnings.append(Violation(problem, "ambiguous_data"))
     return required
 
 
@@ -261,9 +263,11 @@ def _resolve_column(file: TableFile, config_key: str, name_or_index: str | int, 
             f" {known_names}{suggestion(name_or_index, file.names)}"
         )
     if len(matches) > 1:
-        file.warnings.append(
-            f"{file.path} has {len(matches)} columns called {name_or_index!r}; {config_key} is the first of them"
+        problem = (
+            f"{file.path} has {len(matches)} columns called {name_or_index!r}, expected one; give {config_key} as a"
+            f" column number, such as {matches[0]} for the first of them"
         )
+        file.warnings.append(Violation(problem, "ambiguous_data"))
     return matches[0]
 
 
@@ -309,13 +313,11 @@ def _labels_appear_first(file: TableFile, columns: Columns) -> bool:
     """Guess whether the real labels are in the first feature column, because it is the only column with text."""
     first_cell, *other_cells = (file.preview[0][column] for column in (*columns.features, columns.target))
     is_text = not is_number(first_cell) and first_cell.lower() not in BOOLEAN_VALUES
-    return (
-        is_text and all(map(is_number, other_cells)) and normalize_name(file.title(columns.target)) not in TARGET_NAMES
-    )
+    return is_text and all(map(is_number, other_cells))
 
 
 def _add_column_warnings(file: TableFile, columns: Columns, config: TableConfig) -> None:
-    if config.target is not None:
+    if config.target is not None or normalize_name(file.title(columns.target)) in TARGET_NAMES:
         return
     if not columns.has_numeric_target and _labels_appear_first(file, columns):
         file.warnings.append(
@@ -324,10 +326,8 @@ def _add_column_warnings(file: TableFile, columns: Columns, config: TableConfig)
         )
     is_long = len(file.preview) >= _MIN_ROWS_FOR_ID_CHECK
     if columns.has_numeric_target and is_long and (verb := _describe_id_column(file, columns.target)):
-        file.warnings.append(
-            f"{file.path}: the target is taken from the column {file.name(columns.target)}, which {verb} the rows; set"
-            " data.target"
-        )
+        problem = f"{file.path}: the last column, {file.name(columns.target)}, {verb} the rows; set data.target"
+        file.warnings.append(Violation(problem, "ambiguous_data"))
 
 
 def _describe_id_column(file: TableFile, column: int) -> str | None:

@@ -27,7 +27,7 @@ from gosgd.utils.errors import UserError
 CACHE_DIR_ENV_VAR = "GOSGD_CACHE_DIR"
 CACHE_TAG = "CACHEDIR.TAG"
 """Marker file that keeps the cache directory from being backed up or read as training text."""
-_VERSION = 5
+_VERSION = 6
 """Cache format version. Increment it whenever the same input files would produce different arrays or warnings."""
 _METADATA_FILE = "about.json"
 

@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple
 from gosgd.trainers.data.files.formats import Format
 from gosgd.trainers.data.files.numbers import BOOLEAN_VALUES, is_number
 from gosgd.trainers.data.summary_line import join_with_and, pluralize
+from gosgd.utils.checks import Violation
 from gosgd.utils.errors import describe
 
 Row = tuple[str, dict[str, Any]]
@@ -83,6 +84,7 @@ class ReadStats:
     warnings: dict[str, str] = field(default_factory=dict)
     # Maps each warning text to (number of conversations affected, file and line of the first).
     doubts: dict[str, tuple[int, str]] = field(default_factory=dict)
+    checks: dict[str, str] = field(default_factory=dict)  # text of a doubt -> name of the check that it fails
     templates: list[str] = field(default_factory=list)  # descriptions of the chat templates used
     splits: list[str] = field(default_factory=list)  # split names of a Hugging Face Hub dataset
     is_partial: bool = False  # whether only the start of the corpus was read
@@ -111,16 +113,19 @@ class ReadStats:
 
     def add_chat_warning(self, warning: str, place: str) -> None:
         """Count one occurrence of `warning`. Texts may vary per row, so only `_MAX_CHAT_WARNINGS` of them are kept."""
-        if warning in self.doubts or len(self.doubts) < _MAX_CHAT_WARNINGS:
+        if isinstance(warning, Violation):
+            self.checks[str(warning)] = warning.check
+        if warning in self.doubts or warning in self.checks or len(self.doubts) < _MAX_CHAT_WARNINGS:
             count, first_location = self.doubts.get(warning, (0, place))
             self.doubts[warning] = (count + 1, first_location)
 
     def describe_chat_warnings(self) -> list[str]:
         """Return the warnings as messages such as `in 3 conversations (first: a.jsonl, line 7), ...`."""
-        return [
-            f"in {pluralize(count, 'conversation')} ({_format_first_location(count, first_location)}), {warning}"
-            for warning, (count, first_location) in self.doubts.items()
-        ]
+        messages = []
+        for warning, (count, first_location) in self.doubts.items():
+            text = f"in {pluralize(count, 'conversation')} ({_format_first_location(count, first_location)}), {warning}"
+            messages.append(Violation(text, self.checks[warning]) if warning in self.checks else text)
+        return messages
 
     def describe_skipped(self) -> str:
         """Return log text such as `; skipped 2 rows without text (...)`, or "" if nothing was skipped."""

@@ -13,6 +13,7 @@ from gosgd.trainers.data.text.corpus.chats.messages import ROLES, extra_fields
 from gosgd.trainers.data.text.corpus.chats.passages import Passage, TaggedMessages
 from gosgd.trainers.data.text.corpus.columns import is_significant_field
 from gosgd.trainers.data.text.corpus.document_types import Conversation
+from gosgd.utils.checks import Violation
 from gosgd.utils.errors import UserError, describe
 
 _CHANGE_TEMPLATE_HINT = "choose another model, or set data.chat_template"
@@ -79,18 +80,21 @@ class _AnswerSpanFinder:
     def _warn(self, warning: str) -> None:
         self._warnings[warning] = None
 
+    def _report_dropped(self, what: str) -> None:
+        self._warn(Violation(f"the chat template drops {what}; {_CHANGE_TEMPLATE_HINT}", "altered_chats"))
+
     def _check_for_dropped_text(self) -> None:
-        """Raise an error if the template drops a whole message, and warn if it drops only details such as reasoning."""
+        """Raise an error if the template drops a whole turn. A user can allow it to drop details such as reasoning."""
         location = self._conversation.place
         for passage in self._tagged_chat.passages:
             if passage.places:
                 if self._is_shortened(passage):
-                    self._warn(f"the chat template drops a part of a message; {_CHANGE_TEMPLATE_HINT}")
+                    self._report_dropped("a part of a message")
             elif passage.kind == "reasoning":
                 if passage.message in self._conversation.trained:
-                    self._warn(f"the chat template drops the reasoning of an answer; {_CHANGE_TEMPLATE_HINT}")
+                    self._report_dropped("the reasoning of an answer")
             elif self._messages[passage.message]["role"] in ("system", "developer"):
-                self._warn(f"the chat template drops or changes a system prompt; {_CHANGE_TEMPLATE_HINT}")
+                self._report_dropped("or changes a system prompt")
             elif passage.kind == "tool call" and not any(
                 other.kind == "tool call" for other in self._rendered_passages
             ):
@@ -102,7 +106,7 @@ class _AnswerSpanFinder:
                 hint = _CHANGE_TEMPLATE_HINT if is_standard_role else f"use one of the roles {', '.join(ROLES)}"
                 raise UserError(f"{location}: the chat template drops {self._describe(passage)}; {hint}")
         if self._conversation.tools and not self._template.renders_tools:
-            self._warn(f"the chat template drops the descriptions of the tools; {_CHANGE_TEMPLATE_HINT}")
+            self._report_dropped("the descriptions of the tools")
         if self._answer_passages and self._conversation.trained - self._answer_passages.keys():
             self._warn("an answer is empty, and is excluded from the loss")
 
@@ -205,10 +209,11 @@ class _AnswerSpanFinder:
                 continue
             markers = self._template.marker.findall(self._text, text_end, end)
             if not markers:
-                self._warn(
+                problem = (
                     "no stop token ends an answer, so the model will not learn to stop; let the chat template write {{"
                     " eos_token }} after each answer"
                 )
+                self._warn(Violation(problem, "no_stop_token"))
             elif markers[-1] not in self._template.special_tokens:
                 self._warn(
                     f"the chat template ends an answer with {markers[-1]}, which is not a single token of this"

@@ -27,6 +27,7 @@ from gosgd.trainers.data.text.corpus.document_types import (
     ReadStats,
     is_empty,
 )
+from gosgd.utils.checks import Violation
 from gosgd.utils.errors import UserError, describe
 
 MAX_MESSAGES = 10_000
@@ -236,9 +237,8 @@ class _ConversationBuilder:
                 if 0 not in message_weights:
                     answer_ids.add(index)
         if weights - {0, 1}:
-            self._stats.add_chat_warning(
-                "an answer has a weight other than 0 or 1, and is trained with weight 1", self._location
-            )
+            problem = "an answer has a weight other than 0 or 1, which would count as 1; round the weights"
+            self._stats.add_chat_warning(Violation(problem, "altered_chats"), self._location)
         return frozenset(answer_ids)
 
     def _template_options(self) -> dict[str, Any] | None:

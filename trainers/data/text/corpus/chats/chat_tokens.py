@@ -17,12 +17,14 @@ from gosgd.trainers.data.text.corpus.chats.chat_template import ChatTemplate, Sp
 from gosgd.trainers.data.text.corpus.document_types import Conversation, ReadStats, without_surrogates
 from gosgd.trainers.hub import tokenizer as tokenizers
 from gosgd.trainers.hub.tokenizer import Tokenizer
+from gosgd.utils.checks import Violation
 from gosgd.utils.errors import UserError
 
 NO_TEMPLATE = "no template"
 INSTRUCTION_TEMPLATE = "a plain template for instructions"
 TOKENIZER_TEMPLATE = "the chat template"
 _TRAINING_TEMPLATE = "TRL's version of the chat template (it marks answers and may keep more reasoning)"
+_NO_EOS_TOKEN = Violation("the tokenizer has no EOS token, so the model will not stop; give it one", "no_stop_token")
 _BATCH_CHARS = 1 << 16
 _TEMPLATE_CACHE_SIZE = 16
 
@@ -108,7 +110,7 @@ class _ConversationFormatter:
         prompt, completion = (message["content"] for message in conversation.messages)
         if not completion.rstrip().endswith(self._eos_texts):
             completion += self._tokenizer.eos_token or ""
-        warnings = [] if self._tokenizer.eos_token else ["the tokenizer has no EOS token, so the model will not stop"]
+        warnings = [] if self._tokenizer.eos_token else [_NO_EOS_TOKEN]
         return FormattedConversation(prompt + completion, [(len(prompt), len(prompt) + len(completion))], warnings)
 
     def _template_for(self, conversation: Conversation) -> ChatTemplate:
