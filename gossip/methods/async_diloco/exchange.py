@@ -117,6 +117,11 @@ class AsyncDiLoCo(PeerExchange):
         self._avoid_orthogonalizing_twice()  # a script may call `gosgd.orthogonalize` after `attach`
         received_weights = super().start(steps, interrupted)
         self._workers = [self._count_workers()] * len(self._workers)
+        if self.options.orthogonalizes and not self._orthogonalizes and find_hidden_matrices(self.flat):
+            log.warning(
+                "async_diloco with one worker takes no outer steps, so unlike a larger job it does not orthogonalize;"
+                " for a fair baseline, set train.orthogonalize or exchange.orthogonalize to true"
+            )
         return received_weights
 
     def _begin_with_own_weights(self) -> None:
@@ -150,9 +155,19 @@ class AsyncDiLoCo(PeerExchange):
             for status in statuses
         )
 
+    @property
+    def _is_single_worker(self) -> bool:
+        return self.job.workers == 1 and not self.queue.peers
+
+    @property
+    def _orthogonalizes(self) -> bool:
+        """A single worker keeps its exact updates, unless the user has asked for orthogonal ones."""
+        return self.options.orthogonalize is True if self._is_single_worker else self.options.orthogonalizes
+
     def _send_block_update(self, block: int, bits: int, final: bool = False) -> None:
         worker_count = self._workers[block]
-        if worker_count == 1 and not self.queue.peers:
+        orthogonalizes_alone = self._is_single_worker and self._orthogonalizes
+        if worker_count == 1 and not self.queue.peers and not orthogonalizes_alone:
             self._base.commit_local_weights(block)
             return
         header = Header(1 / worker_count, bits, final, self._rotation_rng.randrange(NUM_ROTATIONS))
@@ -257,7 +272,7 @@ class AsyncDiLoCo(PeerExchange):
             "peers": len(self.queue.peers),
             "period": self.period,
             "bits": self._period_controller.bits,
-            "orthogonalizes": int(self.options.orthogonalizes),
+            "orthogonalizes": int(self._orthogonalizes),
             **super().stats(),
         }
 

@@ -56,7 +56,7 @@ class AsyncDiLoCoConfig(MethodConfig):
         orthogonalize: whether to orthogonalize the pseudo-gradient of each hidden weight matrix, as Muon does.
             `outer_lr` and `outer_momentum` then apply to these matrices only, and `error_feedback` to the other
             tensors. `auto` is true unless you set `outer_lr` or `outer_momentum`, train with Muon or
-            `train.orthogonalize`, or resume a job that has not used it.
+            `train.orthogonalize`, run one worker, or resume a job that has not used it.
         outer_lr: outer learning rate, applied to the workers' mean update. `auto` is derived from the momentum and the
             number of workers, and is 1 without `orthogonalize`.
         outer_momentum: Nesterov momentum of the outer optimizer. The global weights move outer_lr / (1 -

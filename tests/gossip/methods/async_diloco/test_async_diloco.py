@@ -459,6 +459,33 @@ def test_outer_updates_are_not_orthogonalized_by_default_with_muon_optimizer(opt
         assert exchange.state_dict()["orthogonalize"] == orthogonal
 
 
+@pytest.mark.parametrize("is_called_first", [True, False])
+def test_outer_updates_are_not_orthogonalized_if_the_local_ones_are(is_called_first):
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    optimizer = torch.optim.AdamW(model.parameters())
+    if is_called_first:
+        gosgd.orthogonalize(model, optimizer)
+    with gosgd.attach(model, optimizer, method="async_diloco") as exchange:
+        gosgd.orthogonalize(model, optimizer)
+        exchange.start()
+        assert not exchange.state_dict()["orthogonalize"]
+
+
+@pytest.mark.parametrize("orthogonalize", [True, "auto", False])
+def test_single_worker_orthogonalizes_on_request_and_otherwise_says_that_it_does_not(orthogonalize, caplog):
+    model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32))
+    nn.init.zeros_(model[0].weight)
+    with gosgd.build("async_diloco", model, orthogonalize=orthogonalize, period=4) as exchange:
+        for _ in range(40):
+            model[0].weight.data.add_(torch.diag(torch.linspace(1, 8, 32)))
+            exchange.step()
+        assert exchange.stats()["orthogonalizes"] == (orthogonalize is True)
+    diagonal = model[0].weight.detach().diagonal()
+    ratio = float(diagonal[-1] / diagonal[0])
+    assert ratio < 2 if orthogonalize is True else ratio == pytest.approx(8)
+    assert ("does not orthogonalize" in caplog.text) == (orthogonalize == "auto")
+
+
 def test_recording_a_replay_trace_is_rejected_as_unsupported(tmp_path):
     with pytest.raises(UserError, match="got trace=events with async_diloco, expected off"):
         gosgd.build("async_diloco", Weights(), trace="events")
