@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import itertools
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from gosgd.launch.experiments.report import tables
 from gosgd.launch.experiments.report.groups import SeedGroup
 from gosgd.launch.experiments.report.notes import notes
+from gosgd.launch.experiments.report.verdict import Verdict
 
 _MAX_COLUMNS = 7
 """Number of columns that fit on a page. A wider table drops all metrics but the first and the one in `--target`."""
@@ -64,15 +65,24 @@ def latex_table(groups: Sequence[SeedGroup]) -> bytes:
         if heading:
             cmidrules.append(rf"\cmidrule(lr){{{first_column}-{first_column + span - 1}}}")
         first_column += span
+    header = [" & ".join(heading_cells) + r" \\ " + " ".join(cmidrules), _format_row(["", *titles[1:]])]
+    return _tabular(notes(groups), "l" + "r" * (len(titles) - 1), [header, list(map(_format_row, rows))])
+
+
+def verdict_latex_table(verdict: Verdict) -> bytes:
+    """Return the table of a comparison, with its verdict as comments. The settings would not fit on a page."""
+    titles, *rows = (_format_row([name, *numbers]) for name, _, *numbers in verdict.table())
+    blocks = [[titles], rows[: len(verdict.rows)], rows[len(verdict.rows) :]]
+    return _tabular(verdict.text, "l" + "r" * (len(verdict.table()[0]) - 2), [block for block in blocks if block])
+
+
+def _tabular(comments: Iterable[str], alignment: str, blocks: Sequence[Sequence[str]]) -> bytes:
     lines = [
         r"% Needs \usepackage{booktabs}. Cells are the mean and the sample standard deviation over the runs.",
-        *(f"% {tables.printable(note)}" for note in notes(groups)),
-        rf"\begin{{tabular}}{{l{'r' * (len(titles) - 1)}}}",
+        *(f"% {tables.printable(comment)}" for comment in comments),
+        rf"\begin{{tabular}}{{{alignment}}}",
         r"\toprule",
-        " & ".join(heading_cells) + r" \\ " + " ".join(cmidrules),
-        _format_row(["", *titles[1:]]),
-        r"\midrule",
-        *map(_format_row, rows),
+        "\n\\midrule\n".join("\n".join(block) for block in blocks),
         r"\bottomrule",
         r"\end{tabular}",
     ]

@@ -15,10 +15,11 @@ from gosgd.launch.experiments.report import tables
 from gosgd.launch.experiments.report.class_tables import class_table, sum_confusion_matrices
 from gosgd.launch.experiments.report.colors import group_color
 from gosgd.launch.experiments.report.groups import evaluation_split, format_value, group_runs
-from gosgd.launch.experiments.report.latex_table import latex_table, unsupported_characters
+from gosgd.launch.experiments.report.latex_table import latex_table, unsupported_characters, verdict_latex_table
 from gosgd.launch.experiments.report.notes import notes
 from gosgd.launch.experiments.report.run_reader import FIGURES_DIR_SUFFIX, MetricsLine, RunData
 from gosgd.launch.experiments.report.simulated_cluster import describe_cluster
+from gosgd.launch.experiments.report.verdict import TEXT_COLUMNS, Verdict
 from gosgd.launch.output import fill_template, load_pyplot, write_no_follow
 from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.utils.errors import UserError
@@ -40,8 +41,11 @@ def write_report(runs: Sequence[RunData], html_path: Path) -> int:
     if not html_path.parent.is_dir():
         raise UserError(f"--out: got {html_path}, whose folder does not exist; create it first")
     load_pyplot("gosgd report")
-    num_plots = _write_files(runs, html_path, f"{html_path.stem}-", why_no_plots="")
-    if len(runs) > 1 or runs[0].target is not None:
+    verdict = _read_verdict(runs)
+    num_plots = _write_files(runs, html_path, f"{html_path.stem}-", verdict, why_no_plots="", all_plots=True)
+    if verdict:
+        print(verdict.terminal_table())
+    elif len(runs) > 1 or runs[0].target is not None:
         print(tables.terminal_table(group_runs(runs)))
     print(f"{html_path} (and beside it tables as CSV and LaTeX, {pluralize(num_plots, 'plot')} as PNG and PDF)")
     return DONE
@@ -49,6 +53,8 @@ def write_report(runs: Sequence[RunData], html_path: Path) -> int:
 
 def write_comparison(runs: Sequence[RunData], folder: Path, plots: bool = True) -> str:
     """Write a sweep's report.html, tables and plots, and return the comparison table as text.
+
+    With the verdict of `gosgd compare`, its figure is the only plot.
 
     Raises:
         UserError: the files cannot be written.
@@ -59,11 +65,25 @@ def write_comparison(runs: Sequence[RunData], folder: Path, plots: bool = True) 
             load_pyplot("This page has no plots")
         except UserError as error:
             why_no_plots = str(error)
-    _write_files(runs, folder / "report.html", "", why_no_plots)
+    verdict = _read_verdict(runs)
+    _write_files(runs, folder / "report.html", "", verdict, why_no_plots, all_plots=verdict is None)
     return tables.terminal_table(group_runs(runs))
 
 
-def _write_files(runs: Sequence[RunData], html_path: Path, table_prefix: str, why_no_plots: str) -> int:
+def _read_verdict(runs: Sequence[RunData]) -> Verdict | None:
+    """Return the verdict if the runs are those of `gosgd compare`. A later sweep in its folder clears the text."""
+    planned = runs[0].planned
+    return Verdict.read(planned.path.parent) if planned and planned.verdict else None
+
+
+def _write_files(
+    runs: Sequence[RunData],
+    html_path: Path,
+    table_prefix: str,
+    verdict: Verdict | None,
+    why_no_plots: str,
+    all_plots: bool,
+) -> int:
     """Write the report files, the tables first because plotting is slow. Return the number of plots written."""
 
     def write_file(name: str, content: bytes) -> None:
@@ -78,7 +98,7 @@ def _write_files(runs: Sequence[RunData], html_path: Path, table_prefix: str, wh
     write_file(f"{table_prefix}runs.csv", tables.runs_csv(runs))
     write_file(f"{table_prefix}groups.csv", tables.groups_csv(groups))
     write_file(f"{table_prefix}curves.csv", tables.curves_csv(runs))
-    latex = latex_table(groups)
+    latex = verdict_latex_table(verdict) if verdict else latex_table(groups)
     write_file(f"{table_prefix}table.tex", latex)
     if characters := unsupported_characters(latex):
         print_message(
@@ -86,7 +106,11 @@ def _write_files(runs: Sequence[RunData], html_path: Path, table_prefix: str, wh
             " use XeLaTeX or LuaLaTeX with a font that has these characters, or choose other names"
         )
     plots = {}
-    if not why_no_plots:
+    if verdict and not why_no_plots:
+        from gosgd.launch.experiments.report.charts import render_verdict
+
+        plots["verdict"] = [render_verdict(verdict)]
+    if all_plots and not why_no_plots:
         from gosgd.launch.experiments.report.charts import missing_glyphs, paper_figures, render_charts
 
         if characters := missing_glyphs("".join(group.label + group.runs[0].name for group in groups)):
@@ -94,7 +118,7 @@ def _write_files(runs: Sequence[RunData], html_path: Path, table_prefix: str, wh
                 f"warning: the plots show boxes for {' '.join(characters)}; add a font that has these characters to"
                 " font.family in a matplotlibrc file, or choose other names"
             )
-        plots = dict(render_charts(runs))
+        plots |= render_charts(runs)
         if len(runs) > 1 or runs[0].planned:
             figures_dir = html_path.with_name(html_path.stem + FIGURES_DIR_SUFFIX)
             if figures_dir.is_symlink() or figures_dir.is_file():  # another user may have planted a symlink
@@ -109,12 +133,17 @@ def _write_files(runs: Sequence[RunData], html_path: Path, table_prefix: str, wh
             stem = f"{html_path.stem}-{name}" if number == 1 else f"{html_path.stem}-{name}-{number}"
             write_file(f"{stem}.png", figure.png)
             write_file(f"{stem}.pdf", figure.pdf)
-    write_file(html_path.name, render_html(runs, plots.items(), why_no_plots).encode(errors="backslashreplace"))
+    write_file(
+        html_path.name, render_html(runs, plots.items(), why_no_plots, verdict).encode(errors="backslashreplace")
+    )
     return sum(map(len, plots.values()))
 
 
 def render_html(
-    runs: Sequence[RunData], plots: Iterable[tuple[str, list[RenderedFigure]]], why_no_plots: str = ""
+    runs: Sequence[RunData],
+    plots: Iterable[tuple[str, list[RenderedFigure]]],
+    why_no_plots: str = "",
+    verdict: Verdict | None = None,
 ) -> str:
     groups = group_runs(runs)
     matrices = [(group, sum_confusion_matrices([run.confusion for run in group.finished])) for group in groups]
@@ -127,6 +156,8 @@ def render_html(
         winners=list(tables.describe_winners(groups)),
         summary=_summary_line(runs),
         verdict=runs[0].planned.verdict if runs[0].planned else [],
+        verdict_rows=verdict.table() if verdict else [],
+        text_columns=TEXT_COLUMNS,
         clusters=_cluster_lines(runs),
         split=evaluation_split(groups),
         notes=list(notes(groups)),

@@ -1,0 +1,103 @@
+"""The result of `gosgd compare` as its table and its figure show it. docs/reference/experiments.md has the fields."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from gosgd.launch.experiments.report.notes import GRID_EDGE_MARK
+from gosgd.launch.output import metric_format, number, table
+from gosgd.trainers.run_files.run_directory import read_json_object
+from gosgd.utils import format_versions
+from gosgd.utils.byte_sizes import size
+
+VERDICT_FILE = "verdict.json"
+TEXT_COLUMNS = 2
+"""The first columns of the table, which are aligned to the left."""
+
+
+class VerdictRow(BaseModel):
+    """The final score of one method after one duration."""
+
+    name: str
+    method: str  # shared by the runs of one method for different durations
+    is_baseline: bool
+    is_control: bool
+    settings: str
+    steps: int
+    simulated_seconds: float
+    bytes_sent: float | None
+    score: float
+    scores: list[float]
+    tuned: dict[str, object]
+    tuned_at_edge: list[str]
+
+    @property
+    def deviation(self) -> float | None:
+        return statistics.stdev(self.scores) if len(self.scores) > 1 else None
+
+
+class Verdict(BaseModel):
+    """The contents of verdict.json."""
+
+    best: str
+    baseline: str | None
+    speedup_range: tuple[float, float | None] | None
+    provisional: bool
+    ties: list[str]
+    metric: str
+    higher_is_better: bool
+    budget_seconds: float
+    rows: list[VerdictRow]
+    longer_rows: list[VerdictRow]
+    text: list[str]
+
+    @classmethod
+    def read(cls, folder: Path) -> Verdict | None:
+        """Return a folder's verdict. None if it has none, or an unversioned one, which has only enough for its text."""
+        entries = read_json_object(folder / VERDICT_FILE)
+        return cls.model_validate(entries) if format_versions.KEY in entries else None
+
+    @property
+    def winner(self) -> VerdictRow:
+        return next(row for row in self.rows if row.name == self.best)
+
+    def ranked(self, rows: list[VerdictRow]) -> list[VerdictRow]:
+        """Return the rows with the best score first."""
+        return sorted(rows, key=lambda row: row.score, reverse=self.higher_is_better)
+
+    def table(self) -> list[list[str]]:
+        """Return the titles, the rows at equal time, and then the baselines' longer runs, each sorted by score."""
+        rows = [*self.ranked(self.rows), *self.ranked(self.longer_rows)]
+        tuned_keys = list(dict.fromkeys(key for row in rows for key in row.tuned))
+        titles = ["", "settings", self.metric, "simulated s", "steps", "sent per worker", *tuned_keys]
+        return [titles, *(self._cells(row, tuned_keys) for row in rows)]
+
+    def terminal_table(self) -> str:
+        """Return the table as text, with an empty line before the longer runs."""
+        lines = table(self.table(), left=TEXT_COLUMNS).splitlines()
+        if self.longer_rows:
+            lines.insert(1 + len(self.rows), "")
+        return "\n".join(lines)
+
+    def _cells(self, row: VerdictRow, tuned_keys: list[str]) -> list[str]:
+        form = metric_format(self.metric)
+        score = number(row.score, form) + ("" if row.deviation is None else f" ± {number(row.deviation, form)}")
+        seconds = f"{row.simulated_seconds:,.0f}" if self.budget_seconds >= 100 else f"{row.simulated_seconds:.3g}"
+        sent = "-" if row.bytes_sent is None else size(row.bytes_sent)
+        tuned = [f"{row.tuned.get(key, '-')}{GRID_EDGE_MARK * (key in row.tuned_at_edge)}" for key in tuned_keys]
+        return [row.name, row.settings, score, seconds, f"{row.steps:,}", sent, *tuned]
+
+
+def format_range(low: float, high: float | None) -> str:
+    """Round the bounds of a speed-up outwards, so that they still hold."""
+    if high is None:
+        return f"over {round_down(low)}"
+    return f"{round_down(low)} to {-round_down(-high)}"
+
+
+def round_down(factor: float) -> float:
+    return math.floor(10 * factor + 1e-9) / 10
