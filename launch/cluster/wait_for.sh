@@ -1,6 +1,5 @@
-# A signal interrupts `wait`: repeat it until the process has ended. The last call returns the exit code, also if the
-# process ended right after an interrupted one.
+# Poll instead of blocking in `wait`, which loses the exit code if a trapped signal arrives as the process ends.
 wait_for() {
-    while wait "$1"; kill -0 "$1" 2> /dev/null; do :; done
+    while kill -0 "$1" 2> /dev/null; do sleep 0.2; done
     wait "$1"
 }

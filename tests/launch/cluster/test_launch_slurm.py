@@ -50,7 +50,9 @@ done
 trap 'kill -USR2 "${tasks[@]}"' USR2
 code=0
 for task in "${tasks[@]}"; do
-    while wait "$task"; ended=$?; kill -0 "$task" 2> /dev/null; do :; done
+    while kill -0 "$task" 2> /dev/null; do sleep 0.1; done
+    wait "$task"
+    ended=$?
     [[ $ended -gt $code ]] && code=$ended
 done
 exit "$code"
@@ -67,7 +69,7 @@ sys.exit(torchrun(sys.argv[3:]))
 """
 SLEEP = """\
 #!/bin/bash
-command -p sleep 1  # in place of 5 s between two signals, which outlive the job
+command -p sleep "${1/#5/1}"  # 1 s in place of 5 s between two signals, which outlive the job
 """
 # A fake srun for simulating a failed batch host. The second node's task has its own process group and outlives srun.
 SRUN_OF_SECOND_NODE = """\
@@ -440,3 +442,17 @@ def test_contradictory_requests_are_reported(slurm, capsys):
     assert "got mem-per-cpu=2G together with --mem 8G, expected only one" in capsys.readouterr().err
     assert main([*launch, "--sbatch", "gpus-per-task=1"]) == 0
     assert "set up for 2 GPUs per node, but --sbatch gpus-per-task=1 requests 1" in capsys.readouterr().err
+
+
+def test_the_exit_code_survives_a_signal_that_arrives_as_the_process_ends():
+    script = f"""
+        . {ROOT}/launch/cluster/wait_for.sh
+        sleep() {{ command sleep 0.001; }}
+        trap : USR2
+        for _ in {{1..60}}; do
+            (kill -USR2 $$; exit 75) &
+            wait_for $!
+            echo $?
+        done
+    """
+    assert subprocess.check_output(["bash", "-c", script], text=True).split() == ["75"] * 60
