@@ -6,19 +6,23 @@ equal shares of its bandwidth, and a message moves at the smaller of its two sha
     rate = min(uplink of the sender / its busy connections, downlink of the receiver / its busy connections)
 
 A message arrives one latency after its last byte was sent. Inside a node, each rank has a link of its own, without
-latency.
+latency. An event updates only the connections that share a link with it.
 """
 
 from __future__ import annotations
 
-import itertools
+import heapq
 import math
-from collections.abc import Hashable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Hashable, Iterable, Sequence
+from typing import NamedTuple
 
-import numpy as np
-
-_NUM_COLUMNS, _LATENCY_COLUMN = 10, 4
+# The state consists of plain tuples, because asynchronous workers pickle it in every step.
+_Connection = tuple[int, int]
+"""The sender and the receiver."""
+_Queued = tuple[float, int, Hashable, _Connection, int]
+"""A message's start time, its number in the order of sending, its key, its connection and its bytes."""
+_Flow = tuple[int, int, float, float, float]
+"""A busy connection's uplink and downlink, the time when its rate last changed, the bytes left then, and that rate."""
 
 
 class Message(NamedTuple):
@@ -57,7 +61,7 @@ class Network:
 
     Attributes:
         now: the current time in seconds.
-        in_flight: the keys of the messages that have not arrived, in the order in which they were sent.
+        in_flight: the number of messages that have not arrived, for each key that has any.
     """
 
     def __init__(
@@ -76,47 +80,41 @@ class Network:
         self._links_per_node = links_per_node
         self._gpus_per_rank = gpus_per_rank
         self._num_cards = hosts * links_per_node
-        # Row 0 holds uplinks and row 1 downlinks. The columns are the cards, followed by each rank's intra-node link.
-        self._bandwidths = np.full((2, self._num_cards + hosts * ranks_per_node), float(intra_node_bytes_per_s))
-        self._bandwidths[:, : self._num_cards] = np.full(hosts, bytes_per_s).repeat(links_per_node) / links_per_node
+        node_bandwidths = [bytes_per_s] * hosts if isinstance(bytes_per_s, int | float) else bytes_per_s
+        cards = [bandwidth / links_per_node for bandwidth in node_bandwidths for _ in range(links_per_node)]
+        # The cards are followed by each rank's intra-node link.
+        self._uplinks = cards + [float(intra_node_bytes_per_s)] * (hosts * ranks_per_node)
+        self._downlinks = self._uplinks.copy()
+        self._sent = 0
         self.clear()
 
     def clear(self) -> None:
         """Drop all in-flight messages."""
-        self.in_flight: list[Hashable] = []
-        # One row per in-flight message, in an array as there can be thousands. `_update_transfers` names the columns.
-        self._table = np.empty((0, _NUM_COLUMNS))
-        self._last_update_time = self.now
-        self._next_event_time = math.inf
-
-    # Pickle the arrays as bytes, which is several times faster. Asynchronous workers pickle the network in every step.
-
-    def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_table": self._table.tobytes(), "_bandwidths": self._bandwidths.tobytes()}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        self._table = np.frombuffer(bytearray(state["_table"])).reshape(-1, _NUM_COLUMNS)
-        self._bandwidths = np.frombuffer(bytearray(state["_bandwidths"])).reshape(2, -1)
+        self.in_flight: dict[Hashable, int] = {}
+        self._unstarted: list[_Queued] = []  # a heap
+        self._queues: dict[_Connection, list[_Queued]] = {}  # of the busy connections, which transmit the first message
+        self._flows: dict[_Connection, _Flow] = {}
+        self._first_byte_at: dict[_Connection, float] = {}
+        self._last_byte_at: dict[_Connection, float] = {}
+        self._on_uplink: dict[int, list[_Connection]] = {}
+        self._on_downlink: dict[int, list[_Connection]] = {}
+        self._arrivals: list[tuple[float, int, Hashable, _Connection, float]] = []  # a heap; the last is the beginning
 
     def bandwidths(self) -> list[list[float]]:
         """Return the bytes per second of all uplinks and of all downlinks, numbered as in `route`."""
-        return list(self._bandwidths.tolist())
+        return [self._uplinks.copy(), self._downlinks.copy()]
 
     def set_uplink(self, host: int, bytes_per_s: float) -> None:
         cards = self._links_per_node
-        self._bandwidths[0, host * cards : (host + 1) * cards] = bytes_per_s / cards
-        self._update_transfers()
+        self._uplinks[host * cards : (host + 1) * cards] = [bytes_per_s / cards] * cards
+        self._share_bandwidth([*self._flows])
 
     def send(self, messages: Sequence[Message]) -> None:
         """Queue messages for transmission. Their start times must not be in the past."""
-        self.in_flight += [message.key for message in messages]
-        rows = [
-            (sender, receiver, *self.route(sender, receiver), start, nbytes, 0.0, math.inf, math.inf)
-            for _, sender, receiver, nbytes, start in messages
-        ]
-        self._table = np.vstack([self._table, rows])
-        self._update_transfers()
+        for key, sender, receiver, nbytes, start in messages:
+            self._sent += 1
+            self.in_flight[key] = self.in_flight.get(key, 0) + 1
+            heapq.heappush(self._unstarted, (start, self._sent, key, (sender, receiver), nbytes))
 
     def route(self, sender: int, receiver: int) -> tuple[int, int, float]:
         """Return the uplink, the downlink and the latency of a message."""
@@ -131,50 +129,83 @@ class Network:
 
     def advance(self, until: float = math.inf) -> list[Delivery]:
         """Advance to the next arrival and return the delivered messages, or stop at `until` and return none."""
-        while self.in_flight and self._next_event_time <= until:
-            self.now = self._next_event_time
-            deliveries = self._pop_deliveries()
-            self._update_transfers()
-            if deliveries:
-                return deliveries
+        while self.in_flight:
+            next_start = self._unstarted[0][0] if self._unstarted else math.inf
+            next_end = min(self._last_byte_at.values()) if self._last_byte_at else math.inf
+            next_arrival = self._arrivals[0][0] if self._arrivals else math.inf
+            time = min(next_start, next_end, next_arrival)
+            if time > until:
+                break
+            if time > self.now:
+                self.now = time
+            if time == next_end:
+                self._end_transmissions()
+            elif time == next_start:
+                self._start_messages()
+            else:
+                return self._pop_deliveries()
         if until < math.inf:
             self.now = max(self.now, until)
         return []
 
-    def _pop_deliveries(self) -> list[Delivery]:
-        has_arrived = self._table[:, -1] + self._table[:, _LATENCY_COLUMN] <= self.now
-        keys = itertools.compress(self.in_flight, has_arrived)
-        deliveries = [
-            Delivery(key, int(sender), int(receiver), start_time, self.now)
-            for key, (sender, receiver, *_, start_time, _) in zip(keys, self._table[has_arrived].tolist(), strict=True)
-        ]
-        if deliveries:
-            self.in_flight = list(itertools.compress(self.in_flight, ~has_arrived))
-            self._table = self._table[~has_arrived]
-        return deliveries
+    def _start_messages(self) -> None:
+        affected: set[_Connection] = set()
+        while self._unstarted and self._unstarted[0][0] <= self.now:
+            message = heapq.heappop(self._unstarted)
+            connection = message[3]
+            if connection in self._queues:
+                self._queues[connection].append(message)
+                continue
+            uplink, downlink, _ = self.route(*connection)
+            self._queues[connection] = [message]
+            self._transmit_next(connection, uplink, downlink)
+            for users in self._on_uplink.setdefault(uplink, []), self._on_downlink.setdefault(downlink, []):
+                users.append(connection)
+                affected.update(users)
+        self._share_bandwidth(affected)
 
-    def _update_transfers(self) -> None:
-        """Update each transfer's progress, reallocate the bandwidth, and compute the time of the next event."""
-        if not self.in_flight:
-            self.clear()
-            return
+    def _transmit_next(self, connection: _Connection, uplink: int, downlink: int) -> None:
+        self._flows[connection] = uplink, downlink, self.now, self._queues[connection][0][-1], 0.0
+        self._first_byte_at[connection] = self.now
+
+    def _end_transmissions(self) -> None:
+        affected: set[_Connection] = set()
         now = self.now
-        sender, receiver, uplink, downlink, latency, start, bytes_left, rate, first_byte_at, last_byte_at = (
-            self._table.T
-        )
-        is_sent = last_byte_at <= now
-        ready_rows = np.flatnonzero((start <= now) & ~is_sent)
-        bytes_left[ready_rows] -= rate[ready_rows] * (now - self._last_update_time)
-        self._last_update_time = now
+        for connection in [connection for connection, time in self._last_byte_at.items() if time <= now]:
+            uplink, downlink, latency_s = self.route(*connection)
+            _, number, key, _, _ = self._queues[connection].pop(0)
+            began = self._first_byte_at.pop(connection)
+            heapq.heappush(self._arrivals, (now + latency_s, number, key, connection, began))
+            if self._queues[connection]:
+                self._transmit_next(connection, uplink, downlink)
+                affected.add(connection)
+                continue
+            del self._queues[connection], self._flows[connection], self._last_byte_at[connection]
+            affected.discard(connection)
+            for users in self._on_uplink[uplink], self._on_downlink[downlink]:
+                users.remove(connection)
+                affected.update(users)
+        self._share_bandwidth(affected)
 
-        uplinks, downlinks = self._bandwidths
-        _, first_per_connection = np.unique(sender[ready_rows] * len(uplinks) + receiver[ready_rows], return_index=True)
-        active_rows = ready_rows[first_per_connection]
-        sources, targets = uplink[active_rows].astype(int), downlink[active_rows].astype(int)
-        rate[active_rows] = np.minimum(
-            uplinks[sources] / np.bincount(sources)[sources], downlinks[targets] / np.bincount(targets)[targets]
-        )
-        first_byte_at[active_rows] = np.minimum(first_byte_at[active_rows], now)
-        last_byte_at[active_rows] = now + np.maximum(bytes_left[active_rows], 0) / rate[active_rows]
-        event_times = np.where(start > now, start, last_byte_at + latency * is_sent)
-        self._next_event_time = float(event_times.min())
+    def _share_bandwidth(self, connections: Iterable[_Connection]) -> None:
+        now = self.now
+        for connection in connections:
+            uplink, downlink, changed_at, bytes_left, old_rate = self._flows[connection]
+            rate = min(
+                self._uplinks[uplink] / len(self._on_uplink[uplink]),
+                self._downlinks[downlink] / len(self._on_downlink[downlink]),
+            )
+            if rate != old_rate:
+                if now > changed_at:  # an infinite rate times no time is undefined
+                    bytes_left = max(bytes_left - old_rate * (now - changed_at), 0)
+                self._flows[connection] = uplink, downlink, now, bytes_left, rate
+                self._last_byte_at[connection] = now + bytes_left / rate
+
+    def _pop_deliveries(self) -> list[Delivery]:
+        deliveries = []
+        while self._arrivals and self._arrivals[0][0] <= self.now:
+            _, _, key, (sender, receiver), began = heapq.heappop(self._arrivals)
+            deliveries.append(Delivery(key, sender, receiver, began, self.now))
+            if remaining := self.in_flight.pop(key) - 1:
+                self.in_flight[key] = remaining
+        return deliveries

@@ -30,6 +30,7 @@ def arrivals(network, *messages):
         pytest.param([(0, 3, 100, 0), (1, 3, 100, 0), (2, 3, 100, 0)], [3, 3, 3], id="shared downlink"),
         pytest.param([(0, 3, 200, 0), (1, 3, 200, 1)], [3, 4], id="late start"),
         pytest.param([(0, 3, 200, 0), (1, 3, 0, 1)], [2, 1], id="empty message"),
+        pytest.param([(0, 1, 100, 0.5), (0, 1, 100, 0)], [2, 1], id="sent first, but ready last"),
     ],
 )
 @pytest.mark.parametrize("latency", [0.0, 0.25])
