@@ -231,7 +231,11 @@ def _is_in_compiler(stack: Stack) -> bool:
 
 def _is_in_exchange(stack: Stack) -> bool:
     """Return whether a thread is in gosgd's communication code, where a long delay means it is waiting for peers."""
-    frames = [frame for frame in stack if code_origin(frame.file) is not CodeOrigin.PYTHON]
+    frames = [
+        frame
+        for frame in stack
+        if code_origin(frame.file) is not CodeOrigin.PYTHON and "/torch/distributed/" not in frame.file
+    ]
     return bool(frames) and code_origin(frames[-1].file) is CodeOrigin.GOSGD and "/gossip/" in frames[-1].file
 
 
