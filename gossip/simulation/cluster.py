@@ -25,7 +25,7 @@ class SimulatedCluster:
 
     def __init__(self, options: SimulateConfig, workers: int, processes: int = 1) -> None:
         self.workers = workers
-        self.processes = processes
+        self.processes = processes = options.gpus_per_worker or processes
         self.workers_per_node = min(workers, options.workers_per_node)
         self.nodes = math.ceil(workers / self.workers_per_node)
         self.server = self.nodes * self.workers_per_node

@@ -63,6 +63,8 @@ class SimulateConfig(Config):
         latency: one-way latency of a message between nodes, such as `5ms`, or a number of seconds.
         workers_per_node: this many consecutive workers form a node and share its link. A worker with `train.replicate`
             counts once.
+        gpus_per_worker: time each worker as a DDP group of this many GPUs; null for `train.replicate`. One process can
+            then train the group's whole batch, which is much faster.
         links_per_node: a node's `bandwidth` is divided equally among this many network cards, and its GPU i uses card
             i modulo that number.
         intra_node_bandwidth: bandwidth of each GPU inside a node, such as `300GB/s`; null for unlimited.
@@ -70,7 +72,6 @@ class SimulateConfig(Config):
         model_shapes: how many trained tensors of each shape the model of `model_size` has, such as
             `{768x3072: 12, 768x1: 24}`. A shape is the first dimension and the product of the others. They determine
             PowerSGD's bytes.
-        powersgd_rank: PowerSGD's rank in the model of `model_shapes`; null for the rank that is trained.
     """
 
     step_time: PositiveFloat | list[PositiveFloat] | str
@@ -78,17 +79,16 @@ class SimulateConfig(Config):
     bandwidth: str | list[str | None] | None = None
     latency: Annotated[float, Field(ge=0)] | str = 0.0
     workers_per_node: int = Field(default=1, ge=1)
+    gpus_per_worker: Annotated[int, Field(ge=1, le=1024)] | None = None
     links_per_node: int = Field(default=1, ge=1, le=1024)
     intra_node_bandwidth: str | None = None
     model_size: str | None = None
     model_shapes: dict[str, Annotated[int, Field(ge=1, le=10**9)]] | None = None
-    powersgd_rank: Annotated[int, Field(ge=1)] | None = None
 
     @model_validator(mode="after")
     def _check_timed_model(self) -> Self:
-        for key, needed in (("model_shapes", "model_size"), ("powersgd_rank", "model_shapes")):
-            if getattr(self, key) is not None and getattr(self, needed) is None:
-                raise UserError(f"got {key} without {needed}, expected both; set {needed}, or set {key} to null")
+        if self.model_shapes is not None and self.model_size is None:
+            raise UserError("got model_shapes without model_size, expected both; set model_size to that model's bytes")
         return self
 
     @field_validator("model_shapes")

@@ -42,14 +42,14 @@ class SimulatedClock(Clock, ABC):
         self, options: SimulateConfig, job: Job, seed: int, micro_batches: int = 1, processes: int = 1
     ) -> None:
         self._job = job
-        self._step_times = StepTimes(options, job.workers, seed, processes)
         self._cluster = SimulatedCluster(options, job.workers, processes)
+        self._step_times = StepTimes(options, job.workers, seed, self._cluster.processes)
         self._overlap_fraction = _BACKWARD_FRACTION / micro_batches
         self.model_bytes = options.model_bytes
         self.has_links = options.has_links(job.workers)
         self.latency_s = options.latency_s
         self._model_size_scale = 1.0
-        self._model_shapes, self._powersgd_rank = options.shape_counts, options.powersgd_rank
+        self._model_shapes = options.shape_counts
         self._vector_bytes = self._gradient_elements = 0
         self._has_intra_worker_ddp = False
         # For each backward pass and DDP bucket within a worker: (all-reduce seconds, fraction of the pass still left).
@@ -102,7 +102,6 @@ class SimulatedClock(Clock, ABC):
         """Return the bytes of each of a bucket's all-reduces in the timed model."""
         if not self._model_shapes:
             return list(map(self.simulated_bytes, hook.all_reduces(*bucket)))
-        hook = hook.model_copy(update={"rank": self._powersgd_rank or hook.rank})
         sizes = hook.all_reduces_of_shapes(self._model_shapes, hook.wire_dtype(bucket.parameters[0]), bucket.step)
         share = (
             sum(parameter.numel() for parameter in bucket.parameters) / self._gradient_elements

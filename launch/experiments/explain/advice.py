@@ -100,7 +100,7 @@ def _steps_per_bit(cluster: Cluster) -> float:
 
 def fitting_powersgd_rank(dry_run: DryRun, bytes_per_step: float) -> int | None:
     """Return the highest rank whose bfloat16 all-reduces take half a step, on links that carry these bytes in one."""
-    if not dry_run.knows_shapes or dry_run.options.powersgd_rank is not None:
+    if not dry_run.knows_shapes:
         return None
 
     def fits(rank: int) -> bool:

@@ -18,7 +18,9 @@ def describe_cluster(config: Mapping[str, Any]) -> str:
         texts = (f"{one:g} {unit}" if isinstance(one, int | float) else one or "unlimited" for one in values)
         return " or ".join(re.sub(r"^([\d.]+)(?=[a-df-zA-DF-Z])", r"\1 ", text) for text in texts)
 
-    gpus = config.get("simulate.workers_per_node", 1) * config.get("train.replicate", 1)
+    gpus = config.get("simulate.workers_per_node", 1) * (
+        config.get("simulate.gpus_per_worker") or config.get("train.replicate", 1)
+    )
     parts = [
         gpus > 1 and f"{pluralize(gpus, 'GPU')} per node",
         setting("model_size") if config.get("simulate.model_size") else "the trained model's size",

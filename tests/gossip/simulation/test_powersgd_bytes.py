@@ -49,13 +49,13 @@ def job(tmp_path, workers, exchange):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("dtype", "timed_rank"), [("null", None), ("bfloat16", None), ("null", 200)])
-def test_the_bytes_for_gpt2_are_those_of_the_hook(dtype, timed_rank, tmp_path):
+@pytest.mark.parametrize(("dtype", "rank"), [("null", 4), ("bfloat16", 4), ("null", 200)])
+def test_the_bytes_for_gpt2_are_those_of_the_hook(dtype, rank, tmp_path):
     """At rank 200, the square matrices are sent whole."""
-    run = job(tmp_path, 2, f"{{method: fully_sync, compress: {{name: powersgd, rank: 4, dtype: {dtype}}}}}")
-    cluster = SimulateConfig.of(**CLUSTER, powersgd_rank=timed_rank)
+    run = job(tmp_path, 2, f"{{method: fully_sync, compress: {{name: powersgd, rank: {rank}, dtype: {dtype}}}}}")
+    cluster = SimulateConfig.of(**CLUSTER)
     predicted = predict(run, get_method_options(run), cluster, FlatParameters(nn.Linear(48, 48)))
-    nbytes = bytes_of_the_hook(timed_rank or 4, torch.float32 if dtype == "null" else torch.bfloat16)
+    nbytes = bytes_of_the_hook(rank, torch.float32 if dtype == "null" else torch.bfloat16)
     assert predicted.node_bytes == nbytes  # each of two workers sends one copy in a ring
     assert predicted.step_s == pytest.approx(1 + nbytes / 125e6)
 
@@ -85,7 +85,6 @@ def test_shapes_are_counted_for_trained_tensors():
         ({"model_shapes": {}}, "expected a shape such as 768x3072"),
         ({"model_shapes": {"768x1": 0}}, "got 0"),
         ({"model_size": None}, "got model_shapes without model_size"),
-        ({"model_shapes": None, "powersgd_rank": 4}, "got powersgd_rank without model_shapes"),
     ],
 )
 def test_invalid_shapes_are_rejected(changes, message):

@@ -103,8 +103,8 @@ def test_a_sharded_model_is_rejected_before_the_job_starts(capsys):
 
 @pytest.mark.slow
 def test_powersgd_is_timed_with_the_shapes_of_the_real_model():
-    real_model = "model_size: 4020kB, model_shapes: {500x1000: 2, 1000x1: 3}, powersgd_rank: 8"
+    real_model = "model_size: 4020kB, model_shapes: {500x1000: 2, 1000x1: 3}"
     train("run", POWERSGD, "train.steps=5", f"simulate={{step_time: 1, bandwidth: 1MB/s, {real_model}}}")
-    whole, factors = 4 * (2 * 500 * 1000 + 3000), 4 * (2 * (500 + 1000) * 8 + 3000)
+    whole, factors = 4 * (2 * 500 * 1000 + 3000), 4 * (2 * (500 + 1000) + 3000)
     buffers = 4_020_000 - whole
     assert summary("run")["simulated_seconds"] == pytest.approx(5 + (2 * whole + 3 * factors + 5 * buffers) / 1e6)
