@@ -9,6 +9,10 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
+_LENGTH_BYTES = 8
+_FIRST_BYTES = 1024
+"""The first broadcast holds the length and the start of a value, so a step's small values need no second one."""
+
 
 class _PlainUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> NoReturn:
@@ -24,13 +28,13 @@ def broadcast_plain(value: Any, group: dist.ProcessGroup, source: int = 0) -> An
     Only None, numbers, strings, bytes and built-in containers of them are supported.
     """
     is_source = group.rank() == source
-    encoded = bytearray(pickle.dumps(value) if is_source else b"")
-    length = torch.tensor(len(encoded), device="cpu")
-    dist.broadcast(length, group=group, group_src=source)
-    if not is_source:
-        encoded = bytearray(int(length))
-    dist.broadcast(torch.frombuffer(encoded, dtype=torch.uint8), group=group, group_src=source)
-    return value if is_source else _PlainUnpickler(io.BytesIO(encoded)).load()
+    encoded = pickle.dumps(value) if is_source else b""
+    message = bytearray((len(encoded).to_bytes(_LENGTH_BYTES, "little") + encoded).ljust(_FIRST_BYTES))
+    dist.broadcast(torch.frombuffer(message, dtype=torch.uint8, count=_FIRST_BYTES), group=group, group_src=source)
+    if (size := _LENGTH_BYTES + int.from_bytes(message[:_LENGTH_BYTES], "little")) > _FIRST_BYTES:
+        message = message.ljust(size)
+        dist.broadcast(torch.frombuffer(message, dtype=torch.uint8, offset=_FIRST_BYTES), group=group, group_src=source)
+    return value if is_source else _PlainUnpickler(io.BytesIO(message[_LENGTH_BYTES:])).load()
 
 
 def send_state(state: dict[str, Any], group: dist.ProcessGroup, destination: int) -> None:
