@@ -1,5 +1,6 @@
 """Number of CPUs that the processes of a job may use on this host."""
 
+import contextlib
 import os
 from collections.abc import Iterator
 
@@ -8,7 +9,7 @@ from gosgd.utils.usable_memory import cgroup_files
 
 CPUS = "GOSGD_CPUS"
 """Environment variable that limits a job's CPU count. Sweeps set it for concurrent runs."""
-_WORKERS_PER_CPU = 8
+WORKERS_PER_CPU = 8
 """The default polling intervals and timeouts assume at most this many workers per CPU."""
 
 
@@ -27,7 +28,18 @@ def usable_processors() -> int:
 
 def oversubscription_factor(workers: int) -> float:
     """Return the multiplier (at least 1) for polling intervals and timeouts when the CPUs are oversubscribed."""
-    return max(1.0, workers / (_WORKERS_PER_CPU * usable_processors()))
+    return max(1.0, workers / (WORKERS_PER_CPU * usable_processors()))
+
+
+def use_batch_scheduling() -> None:
+    """Keep this process's threads, and those that it starts, from preempting a running thread when they wake up.
+
+    gloo's network thread spins while a preempted thread holds its lock. With eight workers on two CPUs, that makes an
+    all-reduce four times as expensive.
+    """
+    with contextlib.suppress(AttributeError, OSError):  # only Linux has this policy, and a sandbox may forbid it
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _cgroup_cpu_quotas() -> Iterator[int]:

@@ -16,6 +16,7 @@ from gosgd.launch.jobs.config_on_join import plan_with_host_settings
 from gosgd.launch.jobs.config_on_resume import format_override
 from gosgd.launch.jobs.job_definition import JobDefinition, with_run_dir
 from gosgd.launch.jobs.join_handshake import JobDescription, TorchrunJobInfo
+from gosgd.launch.jobs.leading_imports import shared_libraries
 from gosgd.launch.jobs.load_config import load_method_traits, read_run_config, resolve_run_dir
 from gosgd.launch.jobs.yaml_plan import YamlPlan, hash_user_files, make_plan
 from gosgd.launch.process_setup import add_working_directory_to_path, is_child_of_torchrun
@@ -135,6 +136,7 @@ class YamlJobDefinition(JobDefinition):
     def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:
         assert isinstance(plan, YamlPlan)
         callback = self.callback or LogEcho(False, self._stderr_recorder.text, echo_stdout=plan.run.loop is not None)
+        fork_server.libraries = shared_libraries(plan.run)
         with plan.dataset.serve() as environment:
             plan = replace(plan, environment={**plan.environment, **environment})
             return Supervisor(plan, fork_server, callback, membership).run()

@@ -11,6 +11,9 @@ the launcher has stopped waiting for it, so no worker is started twice.
 With multiprocessing's fork server, the first worker starts 3.5 s later, because that server imports torch in a new
 interpreter, and all exit codes are lost if the server is killed.
 
+For requests with `libraries`, the server forks a second one that imports them. That one exits when a request names
+other libraries, or if an import turns out to be unsafe, so the first server always stays clean.
+
 GPU drivers are not fork-safe. If workers may use accelerators, the supervisor closes the server and spawns them.
 """
 
@@ -34,6 +37,7 @@ import warnings
 import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -42,6 +46,7 @@ import torch
 from typing_extensions import Self
 
 from gosgd.launch.process_setup import LAUNCHER_SIGNALS, PR_SET_PDEATHSIG, prctl, python_path_env
+from gosgd.launch.supervisor.library_preloading import preload
 from gosgd.utils.errors import UserError
 
 START_METHOD_ENV = "GOSGD_START_METHOD"  # set to `spawn` to start all workers in fresh interpreters
@@ -60,6 +65,8 @@ _RESPONSE_TIMEOUT_S = 10.0
 _IMPORT_TIMEOUT_S = 60.0
 _MAX_MESSAGE_BYTES = 1 << 18
 _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 15, 36
+_MAX_LIBRARIES = 250  # an exit code tells which of them is unsafe
+_unsafe_libraries: set[str] = set()  # the runs of a sweep inherit it, and do not try them again
 
 
 @dataclass(frozen=True)
@@ -94,10 +101,15 @@ class ForkServer:
     """Starts processes by forking where possible, otherwise in fresh interpreters.
 
     Create it before loading the config, which imports user modules that forked workers must not inherit.
+
+    Attributes:
+        libraries: dotted names to import once, where that is safe, for the processes that are started from now on.
     """
 
     def __init__(self) -> None:
         self.pid: int | None = None  # None if no fork server is running
+        self.libraries: Sequence[str] = ()
+        self._last_libraries: Sequence[str] = ()
         self._imports_done = False
         if sys.platform != "linux" or os.environ.get(START_METHOD_ENV) == "spawn":
             return
@@ -105,7 +117,7 @@ class ForkServer:
         sys.stdout.flush()
         sys.stderr.flush()
         _set_child_subreaper(True)  # before Linux 4.11, the subreaper flag only covers processes forked after it is set
-        pid = _fork()
+        pid = fork()
         if not pid:
             _serve_fork_requests(server_socket)
         _set_child_subreaper(False)
@@ -153,9 +165,12 @@ class ForkServer:
             return None
         self._imports_done = True
         launcher_state = {"cwd": str(Path.cwd()), "path": sys.path, "environment": {**os.environ, **spec.environment}}
+        request = dataclasses.asdict(spec) | launcher_state | {"libraries": self.libraries[:_MAX_LIBRARIES]}
+        self._socket.settimeout(_RESPONSE_TIMEOUT_S if self.libraries == self._last_libraries else _IMPORT_TIMEOUT_S)
+        self._last_libraries = self.libraries
         _set_child_subreaper(True)
         try:
-            self._socket.send(json.dumps(dataclasses.asdict(spec) | launcher_state, default=str).encode())
+            self._socket.send(json.dumps(request, default=str).encode())
             pid = self._answer()
             if pid is None:
                 self._socket.shutdown(socket.SHUT_RD)  # a fork that arrives late cannot send its PID, so it exits
@@ -181,7 +196,7 @@ class ForkServer:
         self.close()
 
 
-def _fork() -> int:
+def fork() -> int:
     with warnings.catch_warnings():  # forking with threads is safe here, since native libraries have fork handlers
         warnings.simplefilter("ignore", DeprecationWarning)
         return os.fork()
@@ -218,15 +233,61 @@ def _serve_fork_requests(sock: socket.socket) -> NoReturn:
         gc.freeze()  # keep garbage collection in the workers from copying the shared pages
         gc.enable()
         sock.send(b"{}")
-        while request := sock.recv(_MAX_MESSAGE_BYTES):
-            _double_fork(sock, launcher_pid, json.loads(request))
+        while True:
+            request = _fork_while_libraries_match(sock, launcher_pid, [], {})
+            if not (pid := fork()):
+                _serve_with_libraries(sock, launcher_pid, request)
+            if exit_code := os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]):
+                _unsafe_libraries.add(_safe_libraries(request)[max(0, exit_code - 1)])
     finally:
         os._exit(0)
 
 
+def _safe_libraries(request: dict[str, Any]) -> list[str]:
+    """Return the libraries before the first unsafe one, which may expect to be imported before the rest."""
+    return list(takewhile(lambda name: name not in _unsafe_libraries, request["libraries"]))
+
+
+def _serve_with_libraries(sock: socket.socket, launcher_pid: int, request: dict[str, Any]) -> NoReturn:
+    """Import a request's libraries, and serve all that have the same. Exit with the number of an unsafe library."""
+    exit_code = 1
+    try:
+        prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        _adopt_launcher_state(request)
+        threads = torch.get_num_threads()
+        torch.set_num_threads(1)  # a pool of OpenMP threads does not survive a fork
+        libraries = _safe_libraries(request)
+        exit_code = next((number for number, name in enumerate(libraries, 1) if not preload(name)), 0)
+        if not exit_code:
+            torch.set_num_threads(threads)
+            gc.freeze()
+            variables = dict(os.environ.items() - request["environment"].items())
+            _fork_while_libraries_match(sock, launcher_pid, libraries, variables)
+    finally:
+        os._exit(exit_code)
+
+
+def _fork_while_libraries_match(
+    sock: socket.socket, launcher_pid: int, libraries: list[str], variables: dict[str, str]
+) -> dict[str, Any]:
+    """Serve requests until one needs other libraries. Return that one, and leave it in the socket.
+
+    Args:
+        variables: the environment variables that the libraries have set.
+    """
+    while message := sock.recv(_MAX_MESSAGE_BYTES, socket.MSG_PEEK):
+        request: dict[str, Any] = json.loads(message)
+        if _safe_libraries(request) != libraries:
+            return request
+        sock.recv(_MAX_MESSAGE_BYTES)
+        request["environment"] |= variables
+        _double_fork(sock, launcher_pid, request)
+    raise EOFError("the launcher has closed the socket")
+
+
 def _double_fork(sock: socket.socket, launcher_pid: int, request: dict[str, Any]) -> None:
     """Double-fork the requested process, so that it is reparented to the launcher."""
-    child_pid = _fork()
+    child_pid = fork()
     if not child_pid:
         exit_code = 1
         try:
@@ -252,10 +313,7 @@ def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int,
         if _is_alive(launcher_pid):
             os._exit(1)
     sock.close()
-    os.chdir(request["cwd"])
-    sys.path[:] = request["path"]
-    os.environ.clear()
-    os.environ.update(request["environment"])
+    _adopt_launcher_state(request)
     _reset_interpreter()
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
     _redirect_fd(1, request["stdout"], flags)
@@ -271,6 +329,13 @@ def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int,
         sys.exit(importlib.import_module(request["module"]).main(arguments))
     finally:
         atexit._run_exitfuncs()
+
+
+def _adopt_launcher_state(request: dict[str, Any]) -> None:
+    os.chdir(request["cwd"])
+    sys.path[:] = request["path"]
+    os.environ.clear()
+    os.environ.update(request["environment"])
 
 
 def _is_alive(pid: int) -> bool:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib
 import logging
+import multiprocessing
 import os
 import resource
 import signal
@@ -18,7 +20,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from typing import NoReturn
+from typing import NoReturn, TypeAlias
 
 from gosgd.gossip.communication.membership.shm_directory import remove_stale
 from gosgd.gossip.runtime.job import REPLICA_DIR_ENV, SHM_DIR_ENV, Job
@@ -35,6 +37,7 @@ from gosgd.launch.process_setup import (
     restore_python_path,
 )
 from gosgd.launch.supervisor.exit_message import describe_exit
+from gosgd.launch.supervisor.fork_server import fork
 from gosgd.launch.supervisor.job_spec import Command
 
 _SHARD_ENV = "GOSGD_SHARD"  # "INDEX COUNT ID": a child's rank in its FSDP or DDP group, the group's size and its ID
@@ -45,8 +48,43 @@ _EXIT_CODE_TIMEOUT_S = 0.5  # how long to wait for a killed process's exit code 
 _log = logging.getLogger("gosgd")
 
 
+class _ForkedProcess:
+    """Runs a command in a fork of this process, which spares it the imports. It has the interface of `Popen`."""
+
+    def __init__(self, command: Command, environment: dict[str, str]) -> None:
+        self.returncode: int | None = None
+        self._has_ended = threading.Event()
+        self.pid = fork()
+        if not self.pid:
+            try:
+                os.environ.update(environment)
+                sys.argv = [command.module, *command.arguments]
+                importlib.import_module(command.module).main(command.arguments)
+            finally:
+                os._exit(FAILED)
+        threading.Thread(target=self._reap, name="gosgd-shard", daemon=True).start()
+
+    def _reap(self) -> None:
+        self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        self._has_ended.set()
+
+    def wait(self, timeout: float | None = None) -> int:
+        self._has_ended.wait(timeout)
+        if self.returncode is None:
+            raise subprocess.TimeoutExpired(str(self.pid), timeout or 0)
+        return self.returncode
+
+    def kill(self) -> None:
+        if self.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+
+
+_Child: TypeAlias = "subprocess.Popen[bytes] | _ForkedProcess"
+
+
 @contextlib.contextmanager
-def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
+def group_processes(count: int, job: Job, command: Command, may_fork: bool = False) -> Iterator[Job]:
     """Spawn the other processes of this worker's FSDP or DDP group. Yield `job` with this process as group rank 0.
 
     All processes are terminated when the context exits or when any of them fails.
@@ -54,13 +92,16 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
     Args:
         count: total number of processes in the worker.
         command: the command for the other processes, whose `main` must call `run_in_group`.
+        may_fork: whether this process has not yet run any code of the user.
     """
     if count == 1:
         yield job
         return
     launch_id = f"{job.rank}-{os.getpid()}"
     arguments = [sys.executable, "-m", command.module, *command.arguments]
-    processes = []
+    # Only the fork server starts workers through multiprocessing, and only where forking is safe.
+    forks = may_fork and multiprocessing.parent_process() is not None
+    processes: list[_Child] = []
     for index in range(1, count):
         environment = os.environ | {
             "RANK": str(job.rank * count + index),
@@ -71,7 +112,9 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
             _SHARD_ENV: f"{index} {count} {launch_id}",
         }
         environment[SHM_DIR_ENV if job.hosts is None or job.supervised else REPLICA_DIR_ENV] = str(job.directory.path)
-        processes.append(subprocess.Popen(arguments, env=environment))
+        processes.append(
+            _ForkedProcess(command, environment) if forks else subprocess.Popen(arguments, env=environment)
+        )
     shutting_down = threading.Event()
     for index, process in enumerate(processes, 1):
         watch_args = (index, process, shutting_down, job)
@@ -96,7 +139,7 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
             remove_stale()  # delete the shared-memory directories that the child processes left behind
 
 
-def _watch_child(index: int, process: subprocess.Popen[bytes], shutting_down: threading.Event, job: Job) -> None:
+def _watch_child(index: int, process: _Child, shutting_down: threading.Event, job: Job) -> None:
     """Wait for a child process, and exit if it fails, since this process could otherwise hang in a collective."""
     exit_code = process.wait()
     if exit_code and not shutting_down.is_set():
@@ -105,7 +148,7 @@ def _watch_child(index: int, process: subprocess.Popen[bytes], shutting_down: th
             _exit_with_child_status(exit_code, job)
 
 
-def _propagate_kill_signal(processes: Sequence[subprocess.Popen[bytes]], job: Job) -> None:
+def _propagate_kill_signal(processes: Sequence[_Child], job: Job) -> None:
     """If a signal killed a child, exit with the same signal, rather than with the connection error that it caused."""
     deadline = time.monotonic() + _EXIT_CODE_TIMEOUT_S
     while time.monotonic() < deadline and any(process.returncode is None for process in processes):
@@ -150,7 +193,7 @@ def run_in_group(main_fn: Callable[[Job], int]) -> NoReturn:
                     signal.signal(number, lambda *_: None)
             # Log only warnings and errors, because INFO messages would duplicate the parent process's.
             logging.basicConfig(
-                format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING, stream=sys.stderr
+                format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING, stream=sys.stderr, force=True
             )
             index, group_size, launch_id = os.environ[_SHARD_ENV].split()
             job = Job.from_environment(Shard(int(index), int(group_size), start=launch_id))

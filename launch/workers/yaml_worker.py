@@ -41,6 +41,7 @@ from gosgd.utils.errors import ConfigError, UserError
 from gosgd.utils.kill_timeouts import describe_early_kills
 from gosgd.utils.loader_signals import protect_loader_workers
 from gosgd.utils.safeguard import describe_error
+from gosgd.utils.usable_processors import use_batch_scheduling
 
 _workers: list[BuiltinRunner | LoopRunner] = []
 """They live until the process exits. DDP would free gloo's threads while it holds the GIL, for which they may wait."""
@@ -137,8 +138,10 @@ def _train(
     child_command = Command(
         "gosgd.launch.workers.yaml_group_main", [str(directory.resolved), str(int(resume)), *overrides]
     )
+    if is_simulated := run.simulate is not None:
+        use_batch_scheduling()
     try:
-        with group_processes(run.train.processes, job, child_command) as job, protect_loader_workers():
+        with group_processes(run.train.processes, job, child_command, is_simulated) as job, protect_loader_workers():
             reporter = start_reporter(job)
             worker = create_worker(run, directory, job, resume)
             completed = worker.work()

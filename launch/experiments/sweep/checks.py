@@ -22,6 +22,7 @@ from gosgd.trainers.data.batch import to_device
 from gosgd.trainers.local_step.train_step import reported_metrics
 from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import UserError
+from gosgd.utils.usable_processors import WORKERS_PER_CPU
 
 
 class TargetCheck:
@@ -83,7 +84,11 @@ def check_runs(
         if cache_key not in resource_cache:
             with prefix_errors_with_run(entry.run.name):
                 resource_cache[cache_key] = _check_run(entry, max_gpus, on_this_host, printed_lines, target_check)
-        checked_runs[entry.run.name] = CheckedRun(entry.run, resource_cache[cache_key])
+        resources, run = resource_cache[cache_key], entry.loaded.config
+        if on_this_host and run.simulate is not None:
+            # Simulated workers mostly wait for each other, and their results do not depend on the machine's load.
+            resources = resources._replace(cpus=math.ceil(resources.cpus / run.train.processes / WORKERS_PER_CPU))
+        checked_runs[entry.run.name] = CheckedRun(entry.run, resources)
     target_check.finish()
     return list(checked_runs.values())
 

@@ -15,6 +15,7 @@ from gosgd.launch.experiments.sweep import attempt
 from gosgd.launch.experiments.sweep.checks import CheckedRun
 from gosgd.launch.experiments.sweep.progress import SweepProgress, work_of
 from gosgd.launch.experiments.sweep.runs import State, SweepRun
+from gosgd.launch.jobs.leading_imports import shared_libraries
 from gosgd.launch.jobs.resources import Resources
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
@@ -120,6 +121,7 @@ class Scheduler:
         devnull = Path(os.devnull)  # the child redirects its output to the run's log file itself
         progress.on_run_start(run, gpus)
         spec = ProcessSpec("gosgd-train", attempt.__name__, arguments, environment, devnull, devnull)
+        self._fork_server.libraries = shared_libraries(run.config())
         self._active_runs[self._fork_server.start(spec)] = _ActiveRun(run, resources, gpus)
 
     def _reap_finished(self, progress: SweepProgress, interruption: StopSignalRecorder) -> None:
