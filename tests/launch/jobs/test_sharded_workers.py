@@ -20,14 +20,14 @@ def train(*arguments: str) -> None:
 
 @pytest.mark.slow
 def test_sharded_worker_matches_unsharded_across_resume_with_new_shard_count(job):
-    order = "train.sampling=independent"  # for which the tolerance of bfloat16 was chosen
-    train("train.steps=20", "--workers=1", "run.dir=whole", order)
-    train("train.steps=10", "--workers=1", "run.dir=parts", "train.shard=3", order)
-    train("train.steps=20", "--workers=1", "run.dir=parts", "train.shard=2", "--resume=auto", order)
+    rate = "optimizer.lr=0.02"  # at 0.1, training is unstable and amplifies the rounding errors of bfloat16
+    train("train.steps=20", "--workers=1", "run.dir=whole", rate)
+    train("train.steps=10", "--workers=1", "run.dir=parts", "train.shard=3", rate)
+    train("train.steps=20", "--workers=1", "run.dir=parts", "train.shard=2", "--resume=auto", rate)
     assert_same_final_model(job / "whole", job / "parts")
     rounded = ["--workers=1", "train.shard=2", "train.precision=bf16"]
-    train("train.steps=20", "run.dir=rounded", order, *rounded)
-    assert_same_final_model(job / "whole", job / "rounded", rtol=0.05, atol=0.03)
+    train("train.steps=20", "run.dir=rounded", rate, *rounded)
+    assert_same_final_model(job / "whole", job / "rounded", rtol=0, atol=0.005)
     train("train.steps=2", "run.dir=normalized", "model.normalization=batch", *rounded)
     assert processes(job) == []
     assert job_directories() == []
