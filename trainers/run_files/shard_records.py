@@ -50,6 +50,7 @@ def read_shard_results(directory: RunDirectory) -> list[ShardResult]:
     for rank, shard in enumerate(read_json_object(directory.path / _SHARDS_FILE).get("shards", [])):
         record = read_last_line(directory.path / "workers" / str(rank) / "metrics.jsonl")
         has_finished = max(record.get("step", 0), record.get("job_step", 0)) >= final_step
-        metrics = {name.removeprefix("test_"): value for name, value in record.items() if name.startswith("test_")}
+        result = record.get("all_samples", record)
+        metrics = {name.removeprefix("test_"): value for name, value in result.items() if name.startswith("test_")}
         results.append(ShardResult(shard["samples"], step_fractions.get(rank), metrics if has_finished else {}))
     return results

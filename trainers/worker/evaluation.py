@@ -149,7 +149,8 @@ class ConsensusEvaluation:
 
         Args:
             step: global step under which the result is logged.
-            is_final: whether training is complete. If so, the whole test set is used, and later calls return {}.
+            is_final: whether training is complete. If so, later calls return {}, and the summary gets the metrics of
+                the whole held-out set, which the record has under `all_samples` if `run.eval_samples` is set.
         """
         if self.local_results is None or self._has_begun_final_local:
             return {}
@@ -157,18 +158,27 @@ class ConsensusEvaluation:
             return {}
         self._has_begun_final_local = is_final  # even if it is cancelled: the peers would not join a second attempt
         self._evaluator.step = step
-        max_samples = None if is_final else self._options.run.eval_samples
+        max_samples = self._options.run.eval_samples
         with self._exchange.traits.evaluating():
-            sums = self.measurement.sums(self._evaluator.batches(max_samples, local=True))
+            record = self._measure_local_model(max_samples)
+            if record and is_final and max_samples:
+                all_samples = self._measure_local_model(None)
+                record = all_samples and record | {"all_samples": all_samples}
         self._exchange.flat.reshard()
-        if sums is None:
+        if not record:
             return {}
-        record = {f"test_{name}": value for name, value in self._evaluator.metrics([sums]).items()}
-        record |= {"eval_step": step, "eval_count": sums.terms}
+        record["eval_step"] = step
         if is_final:
             record |= {"eval_final": True, "job": self._directory.job_number()}
             self.local_results.publish(record)
         return record
+
+    def _measure_local_model(self, max_samples: int | None) -> dict[str, Any]:
+        sums = self.measurement.sums(self._evaluator.batches(max_samples, local=True))
+        if sums is None:
+            return {}
+        metrics = self._evaluator.metrics([sums])
+        return {f"test_{name}": value for name, value in metrics.items()} | {"eval_count": sums.terms}
 
     def begin(self, step: int) -> None:
         """Start evaluating the average of all workers' weights, making this worker's weights available for it.

@@ -65,10 +65,8 @@ class LocalModelResults:
             if not missing_ranks or time.monotonic() > deadline:
                 break
             time.sleep(_POLL_INTERVAL_S)
-        return average_local_metrics([records[rank] for rank in sorted(records)]), {
-            "workers": len(records),
-            "missing": missing_ranks,
-        }
+        results = [records[rank].get("all_samples", records[rank]) for rank in sorted(records)]
+        return average_local_metrics(results), {"workers": len(records), "missing": missing_ranks}
 
     def close(self) -> None:
         """Sleep before exiting, so that other hosts have time to read this worker's metrics from the store."""
