@@ -1,7 +1,7 @@
 # Update rules for 8 workers with non-IID shards of Fashion-MNIST; see docs/results/non_iid.md.
 # gosgd sweep examples/rules.yaml data.download=true --out runs/rules
 name: rules
-data: {name: fashion_mnist, batch_size: 32, partition: {name: dirichlet, alpha: 0.1}}
+data: {name: fashion_mnist, batch_size: 32, partition: {name: dirichlet, alpha: 0.1}, held_out: test}
 model: {name: mlp, hidden: [32]}
 optimizer: {name: sgd, lr: 0.1, momentum: 0, schedule: {name: cosine}}
 exchange: {method: none}

@@ -76,7 +76,8 @@ class Train(Config):
         freeze: glob patterns for the names of parameters or modules that are not trained.
         freeze_batch_norm: the batch normalization layers in `freeze`, or all if `freeze` is empty, stay in evaluation
             mode and keep their running statistics.
-        monitor: keep the consensus model with the best held-out metric in best/, with optional early stopping.
+        monitor: keep the consensus model with the best held-out metric in best/, with optional early stopping. It
+            is selected on validation data, and then scored on the test set.
     """
 
     alternatives = ("steps", "epochs")  # mutually exclusive options
@@ -160,6 +161,7 @@ _DONE_BY_LOOP = {
     "train.keep_encoding": "the loop encodes its own data",
     "train.freeze": "set requires_grad before worker.attach",
     "train.freeze_batch_norm": "put these layers into evaluation mode in the loop",
+    "run.eval_test": "test the model after the loop, and load the best one with open_run(...).load_model",
     "run.eval_samples": "choose the samples in the function `evaluate`, or in eval_data",
 }
 """The built-in trainer's keys, and why a `loop` job rejects them."""
@@ -277,6 +279,14 @@ class RunConfig(Config):
         if self.has_pretrained_image_model and "normalize" not in self.data.model_fields_set:
             data_config = self.data.model_copy()  # pydantic's `model_copy(update=)` would mark the field user-set
             object.__setattr__(data_config, "normalize", GivenStatistics(model=self.model.path))
+            object.__setattr__(self, "data", data_config)
+        return self
+
+    @model_validator(mode="after")
+    def _select_on_validation_data(self) -> Self:
+        if self.train.monitor is not None and self.data is not None and "held_out" not in self.data.model_fields_set:
+            data_config = self.data.model_copy()  # the key must stay unset, so that a resumed run keeps its own value
+            object.__setattr__(data_config, "held_out", "validation")
             object.__setattr__(self, "data", data_config)
         return self
 

@@ -88,7 +88,7 @@ def variant(case: Case, args: Namespace) -> dict[str, Any]:
     model, method, workers = case
     sources = {"cnn": {"root": str(args.data_root.resolve())}, "gpt": {"path": str(args.text.resolve())}}
     return MODELS[model] | {
-        "data": MODELS[model]["data"] | sources.get(model, {}),
+        "data": MODELS[model]["data"] | sources.get(model, {}) | {"held_out": "test"},
         "exchange": {"method": "none"} if method == ONE_WORKER else METHODS[method],
         "run": {"workers": workers},
     }

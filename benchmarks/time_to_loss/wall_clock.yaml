@@ -1,6 +1,6 @@
 # The jobs of wall_clock.py. `gosgd sweep` simulates them, with our `diloco` in place of torchft's.
 base: job.yaml
-data: {context: 64}
+data: {context: 64, held_out: test}
 model: {width: 128}
 run: {workers: 4, eval_every: 0}
 simulate: {step_time: 400ms, model_size: null, bandwidth: 1.2Mbit/s, latency: 0}

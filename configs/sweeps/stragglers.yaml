@@ -1,6 +1,6 @@
 # Five methods and two controls with stragglers, in simulated time (for gosgd sweep; no download).
 name: stragglers
-data: {name: digits, batch_size: 4}
+data: {name: digits, batch_size: 4, held_out: test}
 model: {name: mlp, hidden: [128]}
 optimizer: {name: sgd, lr: 0.3, schedule: {name: cosine, warmup: 10}}
 train: {steps: 150}

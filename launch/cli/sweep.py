@@ -6,7 +6,8 @@ examples:
   gosgd sweep job.yaml optimizer.lr=0.03,0.1 'seed=range(5)' --dry-run
   gosgd sweep variants.yaml --slurm --gpus-per-run 4 --time 4:00:00 --submit
 
-With a `tune` section in the file, each variant is first tuned on validation data.
+With a `tune` section in the file, each variant is first tuned on validation data. Without one, the
+runs are ranked on validation data, and then scored on the test set.
 The same command continues an interrupted sweep, and trains only the runs that are new or have failed.
 The exit code is 1 if a run has failed or diverged. See docs/guide/sweeps.md.
 """

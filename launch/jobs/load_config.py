@@ -17,6 +17,7 @@ from torch.overrides import TorchFunctionMode
 from gosgd.configs import ConfigError, Custom, LoadedConfig, import_object, load
 from gosgd.configs.loader import RECIPES, recipes, validate
 from gosgd.configs.user_code_location import format_user_error, is_user_error
+from gosgd.configs.user_components import import_callable, signature
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.traits.base import MethodTraits
@@ -109,6 +110,8 @@ def _resolve_request(request: _LoadRequest, resume: str) -> LoadedConfig[RunConf
     loaded, workers = _ReloadableConfig(**vars(loaded_config), request=request), request.workers
     run = loaded.config
     import_custom_components(loaded)
+    if run.train.monitor is not None and loop_leaves_split_open(run):
+        loaded = _with_validation_data_in_loop(loaded, resume)
     if workers is not None and workers != run.run.workers:
         loaded = _with_workers(loaded, workers)
     return loaded if resume == NOT_RESUMED else _keep_global_batch_size(loaded, resume)
@@ -125,6 +128,23 @@ def import_custom_components(loaded: LoadedConfig[RunConfig]) -> None:
             import_errors[f"{loaded.places[section.partition('.')[0]]}: {section}: {error}"] = error
     if import_errors:
         raise ConfigError(*import_errors) from next(iter(import_errors.values()))
+
+
+def loop_leaves_split_open(run: RunConfig) -> bool:
+    """Return whether a loop's function has the argument `held_out="test"`, and the user has not set it."""
+    if run.loop is None or "held_out" in run.loop.options():
+        return False
+    parameter = signature(import_callable("function", run.loop.path, "a function")).parameters.get("held_out")
+    return parameter is not None and parameter.default == "test"
+
+
+def _with_validation_data_in_loop(loaded: _ReloadableConfig, resume: str) -> _ReloadableConfig:
+    """Let a new run select on validation data. A stored one keeps the split that its function has chosen."""
+    run = loaded.config
+    if run.loop is None or (resume != NOT_RESUMED and RunDirectory(resolve_run_dir(loaded, resume)).resolved.is_file()):
+        return loaded
+    loop = run.loop.model_copy(update={"held_out": "validation"})
+    return dataclasses.replace(loaded, config=run.model_copy(update={"loop": loop}))
 
 
 def _keep_global_batch_size(loaded: _ReloadableConfig, resume: str) -> _ReloadableConfig:

@@ -74,7 +74,9 @@ from gosgd.trainers.evaluation.monitor import (
     monitor_warnings,
     recorded_held_out_digest,
     selection_criterion,
+    selection_on_test_data,
 )
+from gosgd.trainers.evaluation.score_on_test_set import add_test_score
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import (
     LocalTrainer,
@@ -97,6 +99,9 @@ from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError, one_line
 from gosgd.utils.usable_memory import allocated_memory
+
+_TESTS_MODELS_SINCE = 14
+"""The first version of the run directory with a test score. Runs that earlier releases finished stay as they are."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,6 +145,11 @@ class YamlPlan(JobPlan):
             new_digests = file_digests(self.run, self.directory.path)
             if (digests := merge_digests(old_digests, new_digests)) != old_digests:
                 self.directory.update_env_file(files=digests)
+
+    def complete_results(self) -> None:
+        is_current = self.directory.check_version() >= _TESTS_MODELS_SINCE
+        if is_current and (problem := add_test_score(self.run, self.directory)):
+            print_message(problem)
 
     def local_files(self) -> LocalFiles:
         return hash_user_files(self.run)
@@ -254,6 +264,8 @@ def check_settings(
         # Older gosgd versions accepted conflicting `train.monitor` options, so let runs saved with them resume.
         if (conflict := monitor_conflict(run)) and not (stored and monitor_conflict(stored)):
             raise UserError(conflict)
+        if (problem := selection_on_test_data(run)) and not (stored and selection_on_test_data(stored)):
+            Checks(run.run.allow).fail("selection_on_test_data", problem)
     return method, exchange
 
 
@@ -475,7 +487,7 @@ def _plan_loop(
 ) -> YamlPlan:
     """Plan a `loop` job. Its function may have side effects, so only the workers call it and learn the model's size."""
     run = loaded.config
-    method, exchange = check_settings(loaded)
+    method, exchange = check_settings(loaded, stored_config(directory) if resume else None)
     if resume:
         _check_same_clock(run, directory)
     if local_workers is not None and local_workers < run.run.workers:

@@ -51,6 +51,7 @@ def launch(make_definition: Callable[[], JobDefinition], place: LaunchTarget) ->
             return listen_or_join(place.address, definition, fork_server)
         plan, membership = plan_on_this_host(definition, place.join_run_dir)
         if finished_message := plan.describe_if_finished():
+            plan.complete_results()  # in case the job was preempted just after its workers had ended
             print(finished_message)
             return DONE
         return definition.supervise(plan, fork_server, membership)

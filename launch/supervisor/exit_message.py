@@ -80,5 +80,6 @@ def report_job_end(
             f"all workers ended and none of them wrote {directory.summary}; check the logs in {directory.logs}, then"
             " continue with --resume auto"
         )
-    print(format_summary(summary, directory.path))
+    plan.complete_results()
+    print(format_summary(directory.read_summary() or summary, directory.path))
     return DONE

@@ -102,6 +102,9 @@ class JobSpec(ABC):
     def on_workers_started(self) -> None:  # noqa: B027 (overriding is optional)
         """Called once all workers have joined the job, and again whenever a restarted worker rejoins."""
 
+    def complete_results(self) -> None:  # noqa: B027 (overriding is optional)
+        """Add to the summary of a finished job whatever the launcher computes after the workers have ended."""
+
     def fallback(self, output: Sequence[str]) -> RestartFallback | None:
         """Given a failed worker's stderr, return extra arguments that may avoid the failure on restart, or None."""
         return None

@@ -354,5 +354,8 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         text += f"local models on {split_label}, {mean_label} of {_format_worker_count(summary['eval_local'])}\n"
         local_rows = [(f"local {name}", value) for name, value in _format_metrics(local_metrics).items()]
         text += textwrap.indent(table(local_rows, left=2), "  ") + "\n" if local_rows else ""
-    advice = f"\n{summary['bottleneck']['message']}" if summary.get("bottleneck") else ""
-    return f"{text}{title}\n" + textwrap.indent(table(rows, left=2), "  ") + advice
+    text += f"{title}\n" + textwrap.indent(table(rows, left=2), "  ")
+    if test_rows := list(_format_metrics(summary.get("test_metrics", {})).items()):
+        text += f"\n{'best' if summary.get('best') else 'consensus'} model on test data\n"
+        text += textwrap.indent(table(test_rows, left=2), "  ")
+    return text + (f"\n{summary['bottleneck']['message']}" if summary.get("bottleneck") else "")

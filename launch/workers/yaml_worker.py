@@ -91,7 +91,8 @@ def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resu
         )
         return FAILED
     if summary is not None and not summary["interrupted"]:
-        print(format_summary(summary, plan.directory.path))
+        plan.complete_results()
+        print(format_summary(directory.read_summary() or summary, plan.directory.path))
     return DONE
 
 

@@ -21,6 +21,9 @@ def method(name, **options):
     return {f"exchange.{key}": value for key, value in {"method": name, **options}.items()}
 
 
+ON_TEST_DATA = {"data.held_out": "test", "run.allow": ["selection_on_test_data"]}
+"""The reference computation trains on all training samples, and evaluates on the test set."""
+
 DIMENSIONS = {
     "method": {
         "matrix": method("matrix", tau=2, schedule="tiny_components:lazy_ring"),
@@ -71,7 +74,11 @@ DIMENSIONS = {
         "frozen_statistics": {"train.freeze": ["stem"], "train.freeze_batch_norm": True},
     },
     "groups": {None: {}, "groups": {"optimizer.groups": [{"match": "body.*", "lr": 0.01, "weight_decay": 0.1}]}},
-    "monitor": {None: {}, "best": {"train.monitor.metric": "loss"}, "patience": {"train.monitor.patience": 2}},
+    "monitor": {
+        None: {},
+        "best": {"train.monitor.metric": "loss", **ON_TEST_DATA},
+        "patience": {"train.monitor.patience": 2, **ON_TEST_DATA},
+    },
     "warm_start": {
         None: {},
         "from_file": {"train.init_from": "source.pt"},

@@ -52,8 +52,6 @@ def test_resuming_by_the_name_of_the_recipe_changes_only_the_overrides(name, cap
     recipe = yaml.safe_load((copy_of(name) / "config.yaml").read_text())["name"]
     assert changes(name, resumed(recipe, "train.steps=20")) == {"train.steps": 20}
     said = [line for line in capsys.readouterr().err.splitlines() if not line.startswith("gosgd: data: ")]
-    if name.endswith("/simulated"):  # its stored train.monitor watches the test set
-        assert "train.monitor selects the model on the test set" in said.pop()
     if name.endswith("/best"):
         assert "keeps the model with the worst loss" in said.pop()
     assert said == ["run: train.steps changes from 12 to 20"]

@@ -10,7 +10,9 @@ from support.stored_runs import STORED, copy_of, json_of
 from gosgd.launch.cli.main import main
 from gosgd.launch.experiments.report.groups import group_runs
 from gosgd.launch.experiments.report.tables import groups_csv
+from gosgd.launch.experiments.sweep.combinations import combinations
 from gosgd.launch.experiments.sweep.comparison import read_runs
+from gosgd.launch.experiments.sweep.folder import SweepFolder
 
 
 @pytest.fixture(params=["fe1f08b", "directory_8", "9dc2b88", "3425efa", "61306f0", "6aef368"])
@@ -39,6 +41,14 @@ def test_its_seeds_are_averaged(stored_sweep):
     (row,) = csv.DictReader(groups_csv(group_runs(read_runs([Path("sweep")]))).decode().splitlines())
     losses = [json_of(path)["loss"] for path in Path("sweep").glob("*/final/summary.json")]
     assert float(row["loss_mean"]) == pytest.approx(sum(losses) / 2)
+
+
+def test_a_new_setting_is_evaluated_like_its_runs(stored_sweep):
+    config, *overrides = COMMANDS["sweep"][1:-2]
+    entries = SweepFolder(Path("sweep")).assign(combinations(config, [*overrides, "train.threads=1,2"], selects=True))
+    assert [entry.run.state().value for entry in entries] == ["finished", "pending"] * 2
+    settings = {(entry.loaded.config.data.held_out, entry.loaded.config.train.sampling) for entry in entries}
+    assert settings == {("test", "independent")}
 
 
 def test_a_tuned_sweep_keeps_its_trials_and_its_selection(tmp_path, monkeypatch, capsys):

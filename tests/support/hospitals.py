@@ -23,6 +23,7 @@ train: {steps: 30, stop: each}
 run: {dir: run, workers: 2, eval_every: 10, tensorboard: false}
 """
 SHARED = "data={name: 'support.hospitals:data', batch_size: 4, shared: true}"
+ON_TEST_DATA = ["data.held_out=test", "run.allow=selection_on_test_data"]
 
 
 def samples(rank, size):

@@ -1,4 +1,4 @@
-"""A job whose held-out loss falls and then keeps rising: its weight goes from 0 to 1, but the test optimum is 0.5."""
+"""A job whose held-out loss falls and then rises: its weight goes from 0 to 1, but the validation optimum is 0.5."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ from gosgd.trainers.tasks import Task
 
 JOB = """\
 name: overshooting
-data: {name: 'overshooting:data', batch_size: 2, eval_batch_size: 2}
+data: {name: 'overshooting:data', batch_size: 2, eval_batch_size: 2, held_out: validation}
 model: {name: 'overshooting:Line'}
 task: {name: 'overshooting:Squares'}
 optimizer: {name: sgd, lr: 0.01}
@@ -22,6 +22,7 @@ train: {steps: 1000000, monitor: {metric: loss, patience: 3}, sampling: independ
 run: {workers: 2, log_every: 100, eval_every: 10, tensorboard: false}
 """
 HELD_OUT = torch.linspace(0.2, 0.8, 7)
+TEST_SHIFT = 0.4
 
 
 def write_job(folder):
@@ -36,7 +37,11 @@ def held_out_loss(weights):
 
 def data(differs=False, shift=0.0):
     held_out = HELD_OUT + shift + differs * int(os.environ.get("RANK", "0"))
-    return TensorDataset(torch.ones(64, 1), torch.linspace(0.5, 1.5, 64)), TensorDataset(torch.ones(7, 1), held_out)
+    return {
+        "train": TensorDataset(torch.ones(64, 1), torch.linspace(0.5, 1.5, 64)),
+        "validation": TensorDataset(torch.ones(7, 1), held_out),
+        "test": TensorDataset(torch.ones(7, 1), held_out + TEST_SHIFT),
+    }
 
 
 class Line(nn.Module):

@@ -63,6 +63,22 @@ def monitor_conflict(run: RunConfig) -> str | None:
     )
 
 
+def selection_on_test_data(run: RunConfig) -> str | None:
+    """Return the problem if `train.monitor` selects on the test set. A loop shows that only by its `held_out`."""
+    if run.train.monitor is None:
+        return None
+    if run.loop is None:
+        key, is_on_test_set = "data.held_out", run.data.held_out != "validation"
+    else:
+        key, is_on_test_set = "loop.held_out", run.loop.options().get("held_out") == "test"
+    if not is_on_test_set:
+        return None
+    return (
+        "train.monitor: got the test set, expected validation data, because the test score of a model that is selected"
+        f" on it is too optimistic; set {key}=validation"
+    )
+
+
 def monitor_warnings(run: RunConfig, steps: int) -> Iterator[str]:
     """Yield start-up warnings about questionable `train.monitor` settings."""
     options = run.train.monitor
@@ -70,11 +86,6 @@ def monitor_warnings(run: RunConfig, steps: int) -> Iterator[str]:
         return
     if conflict := monitor_conflict(run):
         yield conflict
-    if run.loop is None and run.data.held_out != "validation":
-        yield (
-            "train.monitor selects the model on the test set, so its test metrics will be too optimistic; set"
-            " data.held_out=validation"
-        )
     if (expected := default_metric_mode(options.metric)) not in (None, options.direction):
         yield f"train.monitor.mode={options.mode} keeps the model with the worst {options.metric}; expected {expected}"
     if 0 < steps <= run.run.eval_every:

@@ -66,6 +66,7 @@ class RunSummary(TypedDict):
     patience: NotRequired[int | None]
     stopped_early: NotRequired[bool]
     held_out: NotRequired[str]  # name of the evaluation split: "test" or "validation"
+    test_metrics: NotRequired[dict[str, float]]  # of the best or else the final model, after a run on validation data
     eval_local: NotRequired[WorkerCoverage]  # workers whose own, unaveraged models were evaluated
     pooled_sets: NotRequired[WorkerCoverage]  # workers whose test sets the final metrics include
 
@@ -129,3 +130,8 @@ def summary_text(summary: RunSummary, metrics: Mapping[str, float | None]) -> st
 
 def write_summary(directory: RunDirectory, summary: RunSummary, metrics: Mapping[str, float | None]) -> None:
     write_atomically(directory.summary, lambda temp_path: temp_path.write_text(summary_text(summary, metrics), "utf-8"))
+
+
+def update_summary(directory: RunDirectory, **entries: Any) -> None:
+    text = to_json(directory.stored_summary() | entries, indent=2) + "\n"
+    write_atomically(directory.summary, lambda temp_path: temp_path.write_text(text, "utf-8"))

@@ -61,7 +61,7 @@ class PlannedRun:
     state: str | None = None  # overrides the state read from the run directory, for example with `failed`
     files: dict[str, str] = field(default_factory=dict)  # digests of the user's code and data files
     tuning: Tuning = field(default_factory=Tuning)
-    best_on_test: MetricsLine = field(default_factory=dict)  # test metrics of the best validation checkpoint
+    best_on_test: MetricsLine = field(default_factory=dict)  # `RunData.test_metrics` in a sweep of an earlier release
     notes: Sequence[str] = ()  # report footnotes that apply to the whole sweep
     verdict: Sequence[str] = ()  # the answer of `gosgd compare`
 
@@ -92,6 +92,8 @@ class RunData:
     def split(self) -> str:
         """Name of the evaluation split, such as `test`. User scripts do not declare it, so they get `held-out`."""
         is_unknown = "script.path" in self.config or "loop.name" in self.config
+        if self.config.get("loop.held_out") in ("validation", "test"):
+            return str(self.config["loop.held_out"])
         return str(self.config.get("data.held_out") or ("held-out" if is_unknown else "test"))
 
     @property
@@ -161,6 +163,11 @@ class RunData:
     def best(self) -> MetricsLine:
         """The step and metrics of the best checkpoint by the `train.monitor` metric; empty if none was tracked."""
         return self.summary.get("best") or {}
+
+    @property
+    def test_metrics(self) -> MetricsLine:
+        """The test metrics of the best model, or else of the final one, after a run on validation data."""
+        return self.summary.get("test_metrics") or (self.planned.best_on_test if self.planned else {})
 
     @property
     def worker_lines(self) -> list[MetricsLine]:

@@ -79,6 +79,7 @@ def run_results(run: RunData) -> dict[str, Any]:
         | {_SECONDS_COLUMN.key: seconds, _BYTES_COLUMN.key: run.sent_bytes}
         | _estimate_mark([run])
         | _best_model_results(run)
+        | {f"{'best_' if run.best else ''}test_{name}": value for name, value in run.test_metrics.items()}
         | _target_results(run)
         | _throughput_results(run)
         | {f"training_{name}": value for name, value in run.training_figures.items() if run.summary and not run.figures}
@@ -101,8 +102,7 @@ def _estimate_mark(runs: Sequence[RunData]) -> dict[str, bool]:
 def _best_model_results(run: RunData) -> dict[str, Any]:
     if not run.best:
         return {}
-    test_metrics = run.planned.best_on_test if run.planned else {}
-    metrics = run.best["metrics"] | {f"test_{name}": value for name, value in test_metrics.items()}
+    metrics = run.best["metrics"]
     return {f"best_{name}": value for name, value in metrics.items()} | {_BEST_STEP_COLUMN.key: run.best["step"]}
 
 
@@ -152,9 +152,12 @@ def task_columns(groups: Sequence[SeedGroup], most: int | None = None) -> list[C
     if not all_names:  # a loop or a script that does not evaluate
         names = training_metric_names(groups)[:most]
         return [_metric_column("training_", name, LOCAL_MODELS, "last training") for name in names]
+    all_names |= {f"test_{name}" for group in groups for run in group.runs if not run.best for name in run.test_metrics}
+    split = evaluation_split(groups)
+    kinds = ("", CONSENSUS_MODEL, split), ("test_", CONSENSUS_MODEL, "test"), (LOCAL_PREFIX, LOCAL_MODELS, split)
     return [
-        _metric_column(prefix, name, model, evaluation_split(groups))
-        for prefix, model in (("", CONSENSUS_MODEL), (LOCAL_PREFIX, LOCAL_MODELS))
+        _metric_column(prefix, name, model, data)
+        for prefix, model, data in kinds
         for name in metric_names(groups, most)
         if prefix + name in all_names
     ]
@@ -275,15 +278,13 @@ def describe_winners(groups: Sequence[SeedGroup]) -> Iterator[str]:
     if len({group.runs[0].split for group in groups}) > 1:
         return
     for word, name, pick_best in (("highest", "accuracy", max), ("lowest", "loss", min)):
-        has_test_metrics = any(metric_values(group, f"best_test_{name}") for group in groups)
         # Compare best checkpoints where available, because the final model of such a run has usually overfitted.
-        main_models = {"best_test_": "best model"} if has_test_metrics else {"best_": "best model", "": CONSENSUS_MODEL}
         winners = []
-        for models in [main_models] if has_test_metrics else [main_models, {LOCAL_PREFIX: LOCAL_MODELS}]:
+        for models in [{"best_": "best model", "": CONSENSUS_MODEL}, {LOCAL_PREFIX: LOCAL_MODELS}]:
             if means := [mean for group in groups if (mean := _preferred_model_mean(group, name, models))]:
                 winners.append(_describe_best(means, pick_best, len({group.is_simulated for group in groups}) == 1))
         if winners:
-            yield f"{word} mean {'test' if has_test_metrics else evaluation_split(groups)} {name}: {', '.join(winners)}"
+            yield f"{word} mean {evaluation_split(groups)} {name}: {', '.join(winners)}"
 
 
 def _describe_best(means: Sequence[tuple[float, str, float]], pick_best: Callable[..., Any], one_clock: bool) -> str:
@@ -308,7 +309,10 @@ def _preferred_model_mean(group: SeedGroup, name: str, models: dict[str, str]) -
         if mean is not None:
             count_note = f", {num_runs} of {len(group.runs)} runs" if num_runs < len(group.runs) else ""
             seconds = statistic(group, SIMULATED_TIME_KEY if group.is_simulated else _SECONDS_COLUMN.key).mean
-            return mean, f"{group.label} ({number(mean, metric_format(name))}, {model}{count_note})", seconds or 0.0
+            test_mean = statistic(group, f"{prefix}test_{name}").mean  # which is reported, but decides nothing
+            test_note = "" if test_mean is None else f"; {number(test_mean, metric_format(name))} on test data"
+            text = f"{group.label} ({number(mean, metric_format(name))}, {model}{count_note}{test_note})"
+            return mean, text, seconds or 0.0
     return None
 
 

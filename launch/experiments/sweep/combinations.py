@@ -29,6 +29,7 @@ from gosgd.launch.experiments.report.local_models import LOCAL_PREFIX
 from gosgd.launch.experiments.report.run_reader import Tuning
 from gosgd.launch.experiments.report.target import Target
 from gosgd.launch.experiments.sweep.values import MAX_RUNS, Axis, parse_axis
+from gosgd.launch.jobs.load_config import loop_leaves_split_open
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.trainers.config import RunConfig, evaluates_local_models
 from gosgd.trainers.torch_settings.rng_state import seed_all
@@ -58,7 +59,9 @@ class Combination:
     variant: str | None = None
     target: Target | None = None  # a goal such as accuracy=0.9; the report shows the time needed to reach it
     lacks_eval_every: bool = False  # True if the user set no evaluation interval, so that the sweep picks a default
-    tests_best_model: bool = False  # whether to evaluate the best checkpoint on test data after training
+    defaults: Settings = field(
+        default_factory=dict
+    )  # what the sweep adds to the job, so that it ranks on validation data
     search: GridSearch | None = None  # hyperparameter search from the sweep file's `tune` section
     alternatives: Sequence[LoadedConfig[RunConfig]] = ()  # a config per grid search point; the best replaces `loaded`
     tuning: Tuning = field(default_factory=Tuning)  # result of the grid search
@@ -80,13 +83,16 @@ class GridSearch:
     candidates: list[Candidate]
 
 
-def combinations(config: str, overrides: Sequence[str], target: Target | None = None) -> list[Combination]:
+def combinations(
+    config: str, overrides: Sequence[str], target: Target | None = None, selects: bool = False
+) -> list[Combination]:
     """Return the configuration of every run of the sweep. As in nested loops, the last key changes fastest.
 
     Args:
         config: path of a YAML file, or the name of a bundled configuration.
         overrides: command-line overrides of the form `key=a,b`.
         target: a metric goal such as accuracy=0.9, which takes precedence over the `target` key in the file.
+        selects: whether the user picks the best of the runs, so that they need validation data unless they are tuned.
 
     Raises:
         UserError: the file, an override or a combination is invalid, or two combinations are equal.
@@ -107,7 +113,22 @@ def combinations(config: str, overrides: Sequence[str], target: Target | None = 
         )
     runs = [run for variant in variants for run in _variant_combinations(file, variant, axes, grids[variant])]
     _check_distinct(runs)
-    return runs
+    has_choice = len(file.variants(None)) > 1 or any(len(axis.values) > 1 and axis.key != _SEED_KEY for axis in axes)
+    return [_on_validation_data(run, selects and has_choice and not file.has_tuning) for run in runs]
+
+
+def _on_validation_data(combination: Combination, is_ranked: bool) -> Combination:
+    """If the run is ranked or selects its best model, and the user has named no split, default to validation data."""
+    run, defaults = combination.loaded.config, Settings()
+    if run.loop is not None:
+        with prefix_errors_with_run(combination.name):
+            if (is_ranked or run.train.monitor) and loop_leaves_split_open(run):
+                defaults["loop.held_out"] = "validation"
+    elif is_ranked and "held_out" not in run.data.model_fields_set:
+        defaults[_SPLIT_KEY] = "validation"
+        if run.run.eval_test is None:
+            defaults["run.eval_test"] = True
+    return replace(combination, defaults=defaults)
 
 
 def _grid_points(axes: Sequence[Axis]) -> list[_GridPoint]:
@@ -196,7 +217,7 @@ class _SweepFile:
                 hint = suggestion(key, known_keys) or f", expected one of {', '.join(known_keys)}"
                 raise ConfigError(f"{self._source_location((key,))}: {key}: got an unknown key{hint}")
         self._apply_overrides(self._base_config, job_settings, ())
-        self._has_tuning = any(self.tune_grid(variant, {}) for variant in self.variants(None))
+        self.has_tuning = any(self.tune_grid(variant, {}) for variant in self.variants(None))
 
     def axes(self) -> dict[str, Axis]:
         """Return the swept keys and values of the `sweep` section."""
@@ -256,32 +277,24 @@ class _SweepFile:
         settings = _swept_values(values)
         name = _run_name(variant, settings)
         asks_for_validation = any(axis.key == _SPLIT_KEY and "validation" in value for axis, value in values)
-        uses_test_split = self._has_tuning and not is_trial and not asks_for_validation
+        uses_test_split = self.has_tuning and not is_trial and not asks_for_validation
         with prefix_errors_with_run(name):
             loaded = validate(self._path, self._text, document, RunConfig)
             run = loaded.config
-            tests_best_model = uses_test_split and run.train.monitor is not None
             implied_overrides = self._overrides_for_target(run, is_trial)
-            if run.loop is not None and self._has_tuning:
+            if run.loop is not None and self.has_tuning:
                 check_tuning_of_loop(run.loop.path, run)
                 implied_overrides["loop.held_out"] = "validation" if is_trial else "test"
-            elif is_trial or tests_best_model:  # never select hyperparameters or checkpoints on test data
-                implied_overrides[_SPLIT_KEY] = "validation"
-            elif uses_test_split:
-                implied_overrides[_SPLIT_KEY] = "test"
+            elif is_trial:
+                implied_overrides |= {_SPLIT_KEY: "validation", "run.eval_test": "false"}
+            elif uses_test_split:  # a best model is selected on validation data, and tested afterwards
+                implied_overrides[_SPLIT_KEY] = "test" if run.train.monitor is None else "validation"
             for key, value in implied_overrides.items():
                 _apply_override(document, key, value, str(self._path))
                 loaded = validate(self._path, self._text, document, RunConfig)
         lacks_eval_every = "eval_every" not in run.run.model_fields_set
         return Combination(
-            name,
-            loaded,
-            settings,
-            variant,
-            self._target,
-            lacks_eval_every,
-            tests_best_model,
-            target_source=self._target_source,
+            name, loaded, settings, variant, self._target, lacks_eval_every, target_source=self._target_source
         )
 
     def _overrides_for_target(self, run: RunConfig, is_trial: bool) -> dict[str, str]:

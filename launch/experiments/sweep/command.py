@@ -5,21 +5,25 @@ from __future__ import annotations
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
+from gosgd.configs.loader import with_values
 from gosgd.launch.errors import DONE, FAILED, print_message
 from gosgd.launch.experiments.report.target import Target
 from gosgd.launch.experiments.sweep.checks import CheckedRun, check_runs
 from gosgd.launch.experiments.sweep.combinations import Combination, combinations
 from gosgd.launch.experiments.sweep.comparison import read_runs, update_comparison
-from gosgd.launch.experiments.sweep.evaluations import evaluate_best_on_test
 from gosgd.launch.experiments.sweep.folder import LAUNCHABLE_DIR, SweepEntry, SweepFolder
 from gosgd.launch.experiments.sweep.runs import State
 from gosgd.launch.experiments.sweep.scheduler import Machine, Scheduler
-from gosgd.launch.experiments.sweep.tuning import apply_best_candidates, tuning_trials
+from gosgd.launch.experiments.sweep.tuning import apply_best_candidates, tuning_metric, tuning_trials
 from gosgd.launch.output import table
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.data.summary_line import name_list, pluralize
+from gosgd.trainers.evaluation.score_on_test_set import add_test_score
 from gosgd.utils.errors import UserError
 
 CheckFn = Callable[[Sequence[SweepEntry]], list[CheckedRun]]
@@ -42,14 +46,40 @@ def run_locally(args: Namespace) -> int:
             print_message(_status_line(sweep_folder, entries))
             return Scheduler(fork_server, machine, args.parallel).train(runs, len(entries))
 
-        return run_sweep(folder, planned_runs, lambda entries: check_runs(entries, gpus), train_fn, args.dry_run)
+        check = partial(check_runs, max_gpus=gpus, printed_lines=set())
+        if not args.dry_run and (signum := _check_metrics_of_loop(folder, planned_runs, check, train_fn)):
+            return 128 + signum
+        return run_sweep(folder, planned_runs, check, train_fn, args.dry_run)
+
+
+def _check_metrics_of_loop(
+    folder: SweepFolder, planned: Sequence[Combination], check: CheckFn, train: TrainFn
+) -> int | None:
+    """Before a loop's first trial, train one step, because only its evaluation shows whether trials can be ranked."""
+    trial = next((trial for trial in tuning_trials(planned) if trial.loaded.config.loop), None)
+    if trial is None or any(run.has_begun for run in folder.trials_folder().runs()):
+        return 0
+    one_step = with_values(trial.loaded, {"train.epochs": None, "train.steps": 1, "run.loggers": []})
+    folder.path.parent.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(prefix=f"{folder.path.name}-", dir=folder.path.parent) as path:
+        probe = SweepFolder(Path(path))
+        entries = probe.assign([replace(trial, name="one_step", loaded=one_step)])
+        try:
+            runs = check(entries)
+        except UserError:  # the check of the trials reports it, unless the job only cannot be this short
+            return 0
+        with probe.lock_and_prepare(entries):
+            signum = train(probe, entries, runs)
+        if entries[0].run.state() is State.FINISHED:
+            tuning_metric(read_runs([probe.path], trial.target), one_step.config)
+    return signum
 
 
 def plan(args: Namespace) -> tuple[SweepFolder, list[Combination]]:
     """Return the sweep directory and the run configurations that the command line specifies."""
     worker_overrides = [] if args.workers is None else [f"run.workers={args.workers}"]
     target = None if args.target is None else Target.parse(args.target)
-    planned_runs = combinations(args.config, [*args.overrides, *worker_overrides], target)
+    planned_runs = combinations(args.config, [*args.overrides, *worker_overrides], target, selects=True)
     folder = SweepFolder(args.out or Path("runs", f"{Path(args.config).stem}-sweep"))
     folder.target = planned_runs[0].target
     folder.ignore_changed_files = args.ignore_changed_files
@@ -117,18 +147,14 @@ def train_selected(
     runs = check_fn(entries)
     if dry_run:
         return list_runs(folder, entries)
-    runs_to_test = [entry.run for entry in entries if entry.combination.tests_best_model]
+    finished = [entry for entry in entries if entry.run.state() is State.FINISHED and not entry.run.best_on_test()]
     with folder.lock_and_prepare(entries):
         signum = train_fn(folder, entries, runs) if runs else 0
         if signum is None:
-            if runs_to_test:
-                print_message(
-                    "when the runs have ended, run the same command again to evaluate their best models on test data"
-                )
             return DONE
-        if not signum:
-            for run in runs_to_test:
-                evaluate_best_on_test(run)
+        for entry in () if signum else finished:  # the runs of this command have tested their models themselves
+            if problem := add_test_score(entry.loaded.config, entry.run.directory):
+                print_message(problem)
         exit_code = finish(folder, entries)
     return 128 + signum if signum else exit_code
 

@@ -1,4 +1,4 @@
-"""Extra evaluations in a sweep: periodic evaluation for learning curves, and testing of each run's best model."""
+"""The default evaluation interval of a sweep, which gives every run a learning curve."""
 
 from __future__ import annotations
 
@@ -7,13 +7,9 @@ from dataclasses import replace
 
 from gosgd.configs.loader import LoadedConfig, with_values
 from gosgd.gossip.communication.membership.member import WorkerId
-from gosgd.launch.errors import print_message
 from gosgd.launch.experiments.sweep.combinations import Combination, prefix_errors_with_run
-from gosgd.launch.experiments.sweep.runs import State, SweepRun
 from gosgd.launch.jobs.load_config import import_custom_components, locate_errors
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
-from gosgd.trainers.evaluation.trained_model import TrainedModel
 from gosgd.trainers.local_step.train_step import step_count, training_batches
 from gosgd.trainers.run_data import load_run_data
 
@@ -43,14 +39,3 @@ def steps_from_epochs(loaded: LoadedConfig[RunConfig]) -> int:
     import_custom_components(loaded)
     with locate_errors(loaded, "data"):
         return step_count(run, training_batches(run, load_run_data(run, None), WorkerId(0, 0), run.run.workers))
-
-
-def evaluate_best_on_test(run: SweepRun) -> None:
-    """Evaluate the run's best validation checkpoint on test data and save the metrics, unless they already exist."""
-    if run.state() is not State.FINISHED or not run.directory.stored_summary().get("best") or run.best_on_test():
-        return
-    with prefix_errors_with_run(run.name):
-        result = evaluate_final_model(TrainedModel(run.directory, best=True), ["data.held_out=test"])
-    for warning in result.warnings:
-        print_message(f"warning: {run.name}: {warning}")
-    run.record_best_on_test(result.metrics)

@@ -3,7 +3,7 @@
 sweep.json                        the list of runs and the settings of the latest `gosgd sweep` command
 NAME/                             the metrics and checkpoints of the run NAME
 jobs/NAME.yaml  jobs/NAME.log     that run's configuration and console output
-jobs/NAME.json                    that run's last error, and the test metrics of its best checkpoint
+jobs/NAME.json                    that run's last error
 launchable/NAME.yaml              that run as a job for a real cluster
 *.csv  table.tex  report*         tables and plots that compare the runs
 tuning/                           the runs of the hyperparameter search, in the same layout
@@ -134,7 +134,10 @@ class SweepFolder:
             dataclasses.replace(combo, loaded=with_values(combo.loaded, {"run.dir": ANY_RUN_DIR}))
             for combo in combinations
         ]
-        combinations = with_earlier_defaults(combinations, existing_runs)
+        combinations = [
+            dataclasses.replace(combo, loaded=with_values(combo.loaded, combo.defaults)) if combo.defaults else combo
+            for combo in with_earlier_defaults(combinations, existing_runs)
+        ]
         # Sweeps from older gosgd versions have no default evaluation interval. Do not add one when continuing such a
         # sweep, or the configurations would no longer match and all runs would be trained again.
         legacy_configs = (with_stored_interval(combo.loaded).config for combo in combinations if combo.lacks_eval_every)
@@ -217,6 +220,9 @@ class SweepFolder:
         """Return a run as YAML for `write_config`, without simulated time, in a new directory beside the sweep's."""
         path = self.path.resolve() if self.path.name in ("", "..") else self.path
         settings = with_values(entry.combination.loaded, {"run.dir": f"{path}-{suffix}"}).document.data
+        if entry.combination.loaded.config.train.monitor is None:  # nothing is selected, so it can train on all data
+            for section, name in (key.split(".") for key in entry.combination.defaults):
+                del settings[section][name]
         real_job = {key: value for key, value in settings.items() if key != "simulate"}
         return dump_settings(conceal(real_job), compact=True)
 

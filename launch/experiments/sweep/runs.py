@@ -117,19 +117,16 @@ class SweepRun:
         self._update_record(failure={"reason": reason, "diverged": diverged, "job": self.directory.job_number()})
 
     def best_on_test(self) -> dict[str, float | None]:
-        """Return the test metrics of the best validation checkpoint, or {} if they have not been computed."""
+        """Return the test metrics of the best model, which earlier releases stored here instead of in the summary."""
         return dict(read_json_object(self._record_file).get("best_on_test", {}))
-
-    def record_best_on_test(self, metrics: dict[str, float]) -> None:
-        self._update_record(best_on_test=metrics)
 
     def _update_record(self, **entries: Any) -> None:
         write_text(self._record_file, to_json(read_json_object(self._record_file) | entries, indent=2) + "\n")
 
 
 def config_key(config: RunConfig) -> str:
-    """Return a key for comparing configurations. It excludes `run.dir`, because the sweep may have been moved."""
-    key = json.dumps(config.model_dump(mode="json", exclude={"run": {"dir"}}), sort_keys=True)
+    """Return a key for comparing configurations, without the settings that cannot change what a run has trained."""
+    key = json.dumps(config.model_dump(mode="json", exclude={"run": {"dir", "allow", "eval_test"}}), sort_keys=True)
     return key.replace(json.dumps(config.run.dir)[1:-1], ANY_RUN_DIR) if config.run.dir else key
 
 

@@ -30,9 +30,8 @@ class Metric(NamedTuple):
     is_monitored: bool = False
 
     def value(self, run: RunData) -> float:
-        """Return this metric of a run, on test data if the sweep has tested its best model. NaN if it has none."""
-        tested = run.planned.best_on_test if run.planned else {}
-        value = (tested or run.best.get("metrics", {}) if self.is_monitored else run.summary).get(self.name)
+        """Return this metric of a run, on test data if its best model was tested. NaN if it has none."""
+        value = (run.test_metrics or run.best.get("metrics", {}) if self.is_monitored else run.summary).get(self.name)
         return math.nan if value is None else float(value)
 
     def cost(self, runs: Sequence[RunData]) -> float:
@@ -93,6 +92,18 @@ def ranking_metric(run: RunData, config: RunConfig) -> Metric | None:
     return next((Metric(name, name == "accuracy") for name in ("accuracy", "loss") if name in run.figures), None)
 
 
+def tuning_metric(runs: Sequence[RunData], config: RunConfig) -> Metric:
+    """Return the `ranking_metric` of finished runs, or raise `UserError` if they report none with a direction."""
+    if target := runs[0].target:
+        target.check(line for run in runs for line in run.all_evaluations)
+    if (metric := ranking_metric(runs[0], config)) is None:
+        raise UserError(
+            f"tune: got the metrics [{', '.join(runs[0].figures)}], expected loss or accuracy to rank the trials;"
+            " return one from `evaluate`, or give another one's direction in a target, as in --target 'reward>=100'"
+        )
+    return metric
+
+
 def _best_candidate(candidates: Sequence[Candidate], finished_trials: dict[int, list[RunData]]) -> tuple[int, Tuning]:
     """Return the index and the values of the best hyperparameter set.
 
@@ -102,11 +113,8 @@ def _best_candidate(candidates: Sequence[Candidate], finished_trials: dict[int, 
     first_index = min(finished_trials)
     first_run = finished_trials[first_index][0]
     loss_metric = Metric("loss", is_maximized=False)
-    metric = ranking_metric(first_run, candidates[first_index].trials[0].loaded.config)
-    if target := first_run.target:
-        target.check(line for runs in finished_trials.values() for run in runs for line in run.all_evaluations)
-    if metric is None:
-        raise UserError(f"tune: {first_run.name} reports neither loss nor accuracy; name its metric in `target`")
+    all_trials = [run for runs in finished_trials.values() for run in runs]
+    metric = tuning_metric(all_trials, candidates[first_index].trials[0].loaded.config)
 
     def sort_key(index: int) -> tuple[float, ...]:
         runs = finished_trials[index]
@@ -118,7 +126,7 @@ def _best_candidate(candidates: Sequence[Candidate], finished_trials: dict[int, 
     criterion = str(metric)
     if any(map(cost_to_target, finished_trials[best_index])):
         criterion = "the time to the target"
-    elif target:
+    elif first_run.target:
         criterion += ", because no trial reached the target"
     values = candidates[best_index].values
     edge_keys = [key for key in values if _is_at_grid_edge(values[key], [other.values[key] for other in candidates])]

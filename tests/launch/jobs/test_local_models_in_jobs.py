@@ -5,7 +5,7 @@ import shutil
 import pytest
 from support import hospitals
 from support.cluster_of_hosts import Cluster
-from support.hospitals import SHARED, check_summary
+from support.hospitals import ON_TEST_DATA, SHARED, check_summary
 from support.hosts import why_no_nixl
 from support.launching import started
 from support.run_files import lines
@@ -49,7 +49,7 @@ def test_balanced_sync_evaluates_local_models(job):
 
 def test_run_stopped_early_on_combined_worker_test_sets_does_not_train_again_on_resume(job):
     for _ in range(2):
-        train(job, "train={steps: 900, monitor: {metric: loss, patience: 1}}", "--resume", "auto")
+        train(job, "train={steps: 900, monitor: {metric: loss, patience: 1}}", *ON_TEST_DATA, "--resume", "auto")
     summary = check_summary(job / "run")
     assert (summary["stopped_early"], summary["job"]) == (True, 0)
 

@@ -9,7 +9,7 @@ from support.cluster_of_hosts import Cluster
 from support.commands import main
 from support.hosts import why_no_nixl
 from support.launching import kill_all, processes, started, until
-from support.overshooting import held_out_loss, write_job
+from support.overshooting import TEST_SHIFT, held_out_loss, write_job
 
 import gosgd
 from gosgd.trainers.run_files.run_directory import read_lines
@@ -53,6 +53,8 @@ def checked_run():
     assert best == min(line["test_loss"] for line in run.metrics)
     assert best == pytest.approx(held_out_loss(load_file("run/best/model.safetensors")), rel=1e-5)
     assert summary["loss"] == pytest.approx(held_out_loss(load_file("run/final/model.safetensors")), rel=1e-5)
+    best_on_test = held_out_loss({"weight": load_file("run/best/model.safetensors")["weight"] - TEST_SHIFT})
+    assert summary["test_metrics"]["loss"] == pytest.approx(best_on_test, rel=1e-5)
     assert not list(run.path.glob(".best*"))
     return run
 

@@ -4,16 +4,17 @@ import math
 from pathlib import Path
 
 import pytest
-from support.hospitals import JOB, SHARED, check_summary, held_out, metrics, saved_weights
+from support.hospitals import JOB, ON_TEST_DATA, SHARED, check_summary, held_out, local_weights, metrics, saved_weights
 from support.train_workers import train as train_workers
 
 import gosgd
+from gosgd.launch.experiments.report.run_reader import read_all
 from gosgd.launch.supervisor.progress import format_summary
 from gosgd.launch.supervisor.shard_results import format_shard_results
 from gosgd.trainers.data.shards import ShardContents
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import empty_summary
-from gosgd.trainers.run_files.shard_records import write_shards
+from gosgd.trainers.run_files.shard_records import read_shard_results, write_shards
 from gosgd.trainers.worker.local_results import average_local_metrics
 
 GOSSIP = "exchange={method: gosgd, rho: 0.2}"
@@ -53,10 +54,30 @@ def test_local_evaluation_is_optional_and_changes_no_weights():
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci("*persyn*")
+@pytest.mark.parametrize("exchange", ["exchange={method: persyn, tau: 7}", GOSSIP])
+def test_curves_keep_their_samples_at_the_last_point_and_the_summary_uses_all(exchange):
+    train(exchange, "run.eval_samples=16")
+    check_summary("run")
+    run = gosgd.open_run("run")
+    thirds = [(x[::3], y[::3]) for x, y in map(held_out, range(2))]
+    weights = [local_weights("run", rank) for rank in range(2)]
+    for rank, lines in run.worker_metrics.items():
+        assert {line["eval_count"] for line in lines if "eval_step" in line} == {len(thirds[rank][1])}
+        assert lines[-1]["test_loss"] == pytest.approx(metrics([weights[rank]], [thirds[rank]])["loss"])
+    (report,) = read_all([run.path])
+    assert report.local.lines[-1]["test_local_loss"] == pytest.approx(metrics(weights, thirds)["loss"])
+    assert run.metrics[-1]["test_loss"] == pytest.approx(metrics([saved_weights("run/final")] * 2, thirds)["loss"])
+    on_own_sets = [metrics([weights[rank]], [held_out(rank)])["loss"] for rank in range(2)]
+    assert [one.metrics["loss"] for one in read_shard_results(RunDirectory("run"))] == pytest.approx(on_own_sets)
+
+
+@pytest.mark.slow
 @pytest.mark.in_ci("data.private*")
 @pytest.mark.parametrize("override", ["data.private=true", GOSSIP])
 def test_best_model_is_chosen_on_combined_worker_test_sets_and_reset_if_one_changes(override):
     monitor = [override, "train.monitor={metric: loss, patience: 1}", "train.steps=900", "run.eval_samples=16"]
+    monitor += ON_TEST_DATA
     train(*monitor, pause_s=0.002)
     summary = check_summary("run")
     assert summary["stopped_early"]

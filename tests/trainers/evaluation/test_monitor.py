@@ -119,8 +119,8 @@ def test_a_corrupt_best_model_is_reported_before_the_resume():
 def test_questionable_monitor_settings_trigger_warnings(capsys):
     plan("train.monitor.mode=max", "train.steps=10")
     warnings = capsys.readouterr().err
-    assert all(text in warnings for text in ("on the test set", "the worst loss", "no evaluations to compare"))
-    plan("data.held_out=validation")
+    assert all(text in warnings for text in ("the worst loss", "no evaluations to compare"))
+    plan()
     assert "warning" not in capsys.readouterr().err
 
 

@@ -157,8 +157,8 @@ def test_images_keep_their_order_and_a_corrupt_one_has_no_prediction(capsys):
 
 
 def test_best_model_is_usable_without_final_model():
-    monitor = "train.monitor={metric: loss, mode: min}"
-    run = train("digits", *TABLE, monitor, "run.eval_every=1", "train.steps=12", "optimizer.lr=3")
+    monitor = "train.monitor={metric: loss, mode: min}", "data.held_out=test", "run.allow=selection_on_test_data"
+    run = train("digits", *TABLE, *monitor, "run.eval_every=1", "train.steps=12", "optimizer.lr=3")
     best = min(run.metrics, key=lambda line: line["test_loss"])
     assert best["test_loss"] < run.summary["loss"]
     shutil.rmtree("run/final")

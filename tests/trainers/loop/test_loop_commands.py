@@ -52,6 +52,23 @@ def test_a_sweep_tunes_an_option_of_the_function():
     assert runs == [("test", 0.1), ("validation", 0.00001), ("validation", 0.1)]
 
 
+def test_tune_rejects_a_metric_without_a_direction_before_its_trials(capfd):
+    Path("rewarded.py").write_text(
+        "import torch\n"
+        "def main(worker, lr=0.1, held_out='test'):\n"
+        "    model = torch.nn.Linear(1, 1)\n"
+        "    optimizer = torch.optim.SGD(model.parameters(), lr)\n"
+        "    worker.attach(model, optimizer, evaluate=lambda model: {'reward': lr})\n"
+        "    for _ in worker.steps():\n"
+        "        model(torch.ones(1)).backward()\n"
+        "        optimizer.step()\n"
+    )
+    Path("study.yaml").write_text("base: loop.yaml\ntune: {loop.lr: [0.01, 0.1]}\n")
+    assert main(["sweep", "study.yaml", "loop={name: 'rewarded:main'}", "--workers=1"]) == 2
+    assert "got the metrics [reward], expected loss or accuracy" in capfd.readouterr().err
+    assert not list(Path("runs").iterdir())
+
+
 def test_validate_explain_and_launch_do_not_call_the_function():
     job = ["loop.yaml", "loop={name: 'loops:faulty', mistake: no_steps}"]
     assert main(["validate", *job]) == 0

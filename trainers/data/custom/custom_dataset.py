@@ -98,6 +98,8 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
             needs_validation = False
         elif "test" in user_data:
             user_data = user_data["train"], user_data["test"]
+        else:
+            raise UserError(f"{path}: got the splits {name_list(list(map(str, user_data)))}, expected one called test")
     train, test = user_data if isinstance(user_data, tuple | list) and len(user_data) == 2 else (user_data, None)
     for split in (train, test):
         if split is not None and not isinstance(split, Dataset | DataLoader) and not _is_map_style(split):
@@ -133,7 +135,7 @@ def _no_validation_split_error(path: str, reason: str) -> UserError:
     return UserError(
         f"{path}: data.held_out cannot take a validation split from this data set, because {reason}; return a"
         " dictionary with the keys train, validation and test, or give the function a parameter held_out and make the"
-        " split there"
+        " split there. train.monitor and sweeps need that split by default; to do without it, set data.held_out=test"
     )
 
 

@@ -24,6 +24,7 @@ from gosgd.trainers.config import RunConfig
 
 ALONE = ["own.yaml", "run.workers=1", "exchange.method=none"]
 SHORT = [*ALONE, "train.steps=20"]
+ON_TEST = "data.held_out=test"
 LONG = [*ALONE, "train.steps=300", "run.checkpoint_every=30"]  # a checkpoint shows that the run is under way
 
 
@@ -56,7 +57,7 @@ def summary(name):
 
 def states(config, *words, ignore_changed_files=False):
     """Return the runs that a sweep command would use, with their states."""
-    entries = SweepFolder(Path("out")).assign(combinations(config, words), ignore_changed_files)
+    entries = SweepFolder(Path("out")).assign(combinations(config, words, selects=True), ignore_changed_files)
     return {entry.run.name: entry.run.state().value for entry in entries}
 
 
@@ -70,19 +71,19 @@ def train(*words):
 
 
 def test_rerunning_sweep_trains_only_new_configs(job, capsys):
-    sweep(*SHORT, "seed=range(1)")
+    sweep(*SHORT, "seed=range(1)", ON_TEST)
     first = summary("seed-0")
-    sweep(*SHORT, "optimizer.lr=0.1,0.2", "seed=0")
+    sweep(*SHORT, "optimizer.lr=0.1,0.2", "seed=0", ON_TEST)
     assert summary("seed-0") == first
     assert [(row["run"], row["optimizer.lr"]) for row in rows()] == [("seed-0", "0.1"), ("lr-0.2", "0.2")]
     assert all(float(row["loss"]) == summary(row["run"])["loss"] for row in rows())
     assert "optimizer.lr" in (job / "out/report.html").read_text()
 
-    assert states(*SHORT, "seed=range(1)", "data.batch_size=8") == {"seed-0_v2": "pending"}
+    assert states(*SHORT, "seed=range(1)", "data.batch_size=8", ON_TEST) == {"seed-0_v2": "pending"}
     train(*ALONE, "train.steps=30", "--resume", "out/seed-0")
-    assert states(*ALONE, "train.steps=20,30") == {"steps-20": "pending", "steps-30": "pending"}
+    assert states(*ALONE, "train.steps=20,30", ON_TEST) == {"steps-20": "pending", "steps-30": "pending"}
 
-    faster = [*SHORT, "optimizer.lr=choice(0.2)"]
+    faster = [*SHORT, "optimizer.lr=choice(0.2)", ON_TEST]
     with (job / "parts.py").open("a", buffering=1) as module:
         module.write("# a comment\n")
         assert states(*faster) == {"lr-0.2": "finished"}
