@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -20,11 +21,17 @@ from gosgd.launch.jobs.resources import Resources
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
 from gosgd.launch.supervisor.interruption import StopSignalRecorder
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.usable_memory import free_memory
 from gosgd.utils.usable_processors import CPUS, usable_processors
 
 _POLL_INTERVAL_S = 0.05
 _VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
+_RSS_UNIT_BYTES = 1 if sys.platform == "darwin" else 1024
+_SHARED_BYTES = 150 * 10**6
+"""The part of each process's resident memory that is torch's, and exists only once on a machine."""
+_MEMORY_MARGIN = 2
+"""A loop may need this many times its measured memory with another exchange method."""
 
 
 class Machine(NamedTuple):
@@ -62,8 +69,14 @@ class Machine(NamedTuple):
 
 class _ActiveRun(NamedTuple):
     run: SweepRun
+    config: RunConfig
     resources: Resources
     gpus: list[str]
+
+
+def _memory_key(config: RunConfig) -> str:
+    """Return a key that is equal for simulated runs of the same loop with the same options, and "" for other runs."""
+    return config.loop.model_dump_json() if config.loop and config.simulate else ""
 
 
 class Scheduler:
@@ -79,6 +92,7 @@ class Scheduler:
         self._machine = machine
         self._max_parallel_runs = parallel
         self._active_runs: dict[int, _ActiveRun] = {}
+        self._process_bytes: dict[str, int] = {}  # the largest process of the finished runs, by `_memory_key`
         if machine.gpus:
             fork_server.close()  # start runs without forking, because GPU drivers are not fork-safe
 
@@ -91,13 +105,18 @@ class Scheduler:
         """
         pending_runs = deque(runs)
         max_runs = min(len(runs), self._max_parallel_runs or len(runs))
-        work = {run.name: work_of(run.config()) for run, _ in runs}
+        configs = {run.name: run.config() for run, _ in runs}
+        work = {name: work_of(config) for name, config in configs.items()}
         progress = SweepProgress(total - len(runs), total, work, later_work)
         with StopSignalRecorder() as interruption, progress:
             try:
                 while (pending_runs or self._active_runs) and not interruption.signal:
-                    while pending_runs and self._can_start(pending_runs[0].resources):
-                        self._start(pending_runs.popleft(), max_runs, progress)
+                    while pending_runs:
+                        run, estimate = pending_runs[0]
+                        resources = self._with_measured_memory(configs[run.name], estimate)
+                        if not self._can_start(resources):
+                            break
+                        self._start(pending_runs.popleft().run, configs[run.name], resources, max_runs, progress)
                     time.sleep(_POLL_INTERVAL_S)
                     self._reap_finished(progress, interruption)
                     progress.update()
@@ -105,14 +124,23 @@ class Scheduler:
                 self._stop(progress, interruption)
         return interruption.signal
 
+    def _with_measured_memory(self, config: RunConfig, estimate: Resources) -> Resources:
+        """Replace the generous guess for a simulated loop, once a run of the same loop has shown what it needs."""
+        if estimate.gpus or not (process_bytes := self._process_bytes.get(_memory_key(config))):
+            return estimate
+        processes = config.run.workers * config.train.processes
+        own_bytes = _MEMORY_MARGIN * processes * max(0, process_bytes - _SHARED_BYTES)
+        return estimate._replace(memory=min(estimate.memory, process_bytes + own_bytes))
+
     def _can_start(self, resources: Resources) -> bool:
         if not self._fork_server.ready or len(self._active_runs) == self._max_parallel_runs:
             return False
         used_resources = [active_run.resources for active_run in self._active_runs.values()]
         return not used_resources or self._machine.has_room_for([*used_resources, resources])
 
-    def _start(self, checked_run: CheckedRun, max_runs: int, progress: SweepProgress) -> None:
-        run, resources = checked_run
+    def _start(
+        self, run: SweepRun, config: RunConfig, resources: Resources, max_runs: int, progress: SweepProgress
+    ) -> None:
         used_gpus = {gpu for active_run in self._active_runs.values() for gpu in active_run.gpus}
         gpus = [gpu for gpu in self._machine.gpus if gpu not in used_gpus][: resources.gpus]
         environment = {_VISIBLE_DEVICES_ENV: ",".join(gpus)} if gpus else {}
@@ -121,15 +149,17 @@ class Scheduler:
         devnull = Path(os.devnull)  # the child redirects its output to the run's log file itself
         progress.on_run_start(run, gpus)
         spec = ProcessSpec("gosgd-train", attempt.__name__, arguments, environment, devnull, devnull)
-        self._fork_server.libraries = shared_libraries(run.config())
-        self._active_runs[self._fork_server.start(spec)] = _ActiveRun(run, resources, gpus)
+        self._fork_server.libraries = shared_libraries(config)
+        self._active_runs[self._fork_server.start(spec)] = _ActiveRun(run, config, resources, gpus)
 
     def _reap_finished(self, progress: SweepProgress, interruption: StopSignalRecorder) -> None:
         for pid in list(self._active_runs):
-            has_ended, status = os.waitpid(pid, os.WNOHANG)
+            has_ended, status, usage = os.wait4(pid, os.WNOHANG)
             if not has_ended:
                 continue
-            run = self._active_runs.pop(pid).run
+            run, config, *_ = self._active_runs.pop(pid)
+            if (key := _memory_key(config)) and run.state() is State.FINISHED:
+                self._process_bytes[key] = max(self._process_bytes.get(key, 0), usage.ru_maxrss * _RSS_UNIT_BYTES)
             exit_code = os.waitstatus_to_exitcode(status)
             was_stopped = interruption.signal or exit_code == os.EX_TEMPFAIL
             if not was_stopped and run.state() in (State.UNFINISHED, State.PENDING):
