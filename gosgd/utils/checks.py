@@ -34,8 +34,8 @@ CHECKS = {
     " finishes and saves its results all the same.",
     "loaded_weights": "The script loads weights during training, as in a roll-back, but `p2p`, `async_diloco` or"
     " `exchange.trace` cannot keep them.",
-    "low_precision_weights": "The built-in trainer would update 16-bit weights with an optimizer of gosgd or PyTorch,"
-    " which loses small updates to rounding.",
+    "low_precision_weights": "An optimizer of gosgd or PyTorch would update 16-bit weights, and lose small updates to"
+    " rounding.",
     "no_volume": "`gosgd launch kubernetes` would put the run directory on storage that is deleted with its pod.",
     "public_address": "Weights would travel unencrypted to or from a public IP address.",
     "renumbered_encoding": "`train.init_from` would load weights for classes or features that now have other indices.",
@@ -53,7 +53,16 @@ CHECKS = {
     " such as an EMA, so the metrics would not be those of the consensus model.",
     "different_training_data": "The workers would divide one training set among them, but theirs differ in size.",
     "same_samples": "The workers of a loop compute identical gradients, so they train on the same samples.",
-    "stream_position": "After a resume, an `IterableDataset` yields other samples than it did before.",
+    "stream_position": "After a resume, an `IterableDataset` yields other samples than it did before, or a loop's own"
+    " data begins again.",
+    "schedule_position": "After a resume, a learning rate schedule that a loop counts by itself begins again.",
+    "different_learning_rates": "The workers of a loop have different learning rates at the same step.",
+    "collapsed_learning_rate": "The `schedulers=` of a loop bring the learning rate close to zero early in the job.",
+    "batches_per_step": "A loop that counts epochs draws another number of batches per step than it has declared.",
+    "late_workers": "The length of an epoch or the scale of the targets depends on the data of a worker that has not"
+    " loaded it in time.",
+    "late_start": "A script has begun its first step with weights that the job's initial ones would replace.",
+    "model_state": "A checkpoint cannot store or restore a buffer or the result of `get_extra_state`.",
     "stream_split_twice": "An `IterableDataset` differs between the workers, and gosgd would split it again.",
 }
 """The name of each check, and the situation in which it stops a job."""
