@@ -26,13 +26,15 @@ from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.communication.queue.mass import initial_masses, split_mass
+from gosgd.gossip.communication.queue.mass import initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
-from gosgd.gossip.communication.queue.message import MessageId
+from gosgd.gossip.communication.queue.message import MessageId, Payload
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.gossip.methods.gosgd import leaving, receiving
+from gosgd.gossip.methods.gosgd.algorithm import PushSum
+from gosgd.gossip.methods.gosgd.peer_selection import uniform
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.methods.gosgd.push_policy import ByteBudget, RandomPushes
 
 DIMENSION, SLOTS = 4096, 4
 LEAVE, GO = 1, 2
@@ -65,7 +67,7 @@ def came_back(numbers: NDArray[np.int64], member: WorkerId) -> int:
     return int((sender == (member.rank << _GENERATION_BITS | member.generation)).sum())
 
 
-class StressWorker:
+class StressWorker(Payload):
     """Pushes to random peers as fast as possible until the flag LEAVE is set, then leaves.
 
     Args:
@@ -77,7 +79,7 @@ class StressWorker:
         self._transport = SharedMemory(directory, rank, VectorSpec(DIMENSION, torch.int64, SLOTS))
         self._founders = directory.founders
         self._worker_id, self._words = self._transport.me, self._transport.words
-        self._generator = random.Random(repr((seed, *self._worker_id)))
+        generator = random.Random(repr((seed, *self._worker_id)))
         mass = initial_masses(self._founders)[rank] if self._worker_id.generation == 0 else 0
         self._words[control_block.INITIAL_MASS] = mass
         self._words[control_block.STATE] = State.ACTIVE if mass else State.JOINING
@@ -85,18 +87,20 @@ class StressWorker:
         self._log, self._torn = (
             os.open(logs / f"{name}.{kind}", os.O_WRONLY | os.O_CREAT | os.O_EXCL) for kind in ("merged", "torn")
         )
-        self._queue = MessageQueue(self._transport, mass, self._write, self._merge)
+        queue = MessageQueue(self._transport, self)
+        self._algorithm = PushSum(queue, RandomPushes(queue, 1.0, generator, ByteBudget(None, 1), uniform), mass)
         self._step = 0
         self._transport.appear()
 
     def live(self, flags: SharedCounters) -> None:
         """Push, merge and maintain the queue until the flag LEAVE is set."""
-        queue = self._queue
+        queue = self._algorithm.queue
         while flags[0] < LEAVE:
             self._step += 1
-            if self._words[control_block.STATE] == State.ACTIVE and (peers := queue.available(self._step)):
-                queue.push(self._generator.choice(peers), split_mass(queue.mass)[1], self._step)
-            receiving.poll(queue, self._step)
+            if self._words[control_block.STATE] == State.ACTIVE:
+                self._algorithm.step(self._step)
+            else:
+                self._algorithm.poll(self._step)
             joining = self._words[control_block.STATE] == State.JOINING
             if joining and first_weights.weights_are_lost(queue) and first_weights.must_restart_training(queue):
                 self._words[control_block.STATE] = State.ACTIVE
@@ -104,7 +108,7 @@ class StressWorker:
     def leave(self, flags: SharedCounters) -> None:
         """Hand over the mass; the last worker stays until GO, so that its mass can be audited."""
         deadline = time.monotonic() + LEAVE_S
-        while (last := leaving.leave(self._queue, self._step)) is None:
+        while (last := self._algorithm.try_to_leave(self._step)) is None:
             assert time.monotonic() < deadline, "no peer took over the mass"
             time.sleep(0.0005)
         if last:
@@ -113,11 +117,11 @@ class StressWorker:
                 time.sleep(0.001)
         self._transport.close()
 
-    def _write(self, slot: Tensor | None, message_id: MessageId) -> None:
+    def write(self, slot: Tensor | None, message_id: MessageId) -> None:
         if slot is not None:
             slot.fill_(identity(message_id))
 
-    def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> None:
+    def merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> None:
         number = identity(message_id)
         if not bool((slot == number).all()) or not 0 < weight <= 1:
             os.write(self._torn, number.to_bytes(8, "little"))

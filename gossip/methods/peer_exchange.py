@@ -287,6 +287,6 @@ class PeerExchange(Exchange):
     def _answer_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
         timeout = TransferTimeout(self.transport, timeout_s)
         while condition() and not timeout.has_expired():
+            self.queue.check_soon()  # detect failed peers now, without waiting for the periodic check
             self._maintain()
-            self.queue.remove_dead()  # detect failed peers now, without waiting for the periodic check
             self.job.clock.idle(0.001)

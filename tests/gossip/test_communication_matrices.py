@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gosgd.gossip.communication.queue.mass import TOTAL_MASS, merge_weight, split_mass
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication_matrices import (
     Average,
     Copy,
@@ -148,12 +148,13 @@ def test_sends_and_merges_conserve_push_sum_mass_and_weighted_parameter_sum(even
     in_flight = []
     for number, (sender, receiver, deliver) in enumerate(events):
         if sender != receiver:
-            shares[sender], sent = split_mass(shares[sender])
+            sent = shares[sender] // 2
+            shares[sender] -= sent
             state["message", number] = state[sender].copy()
             in_flight.append((("message", number), receiver, sent))
         if deliver and in_flight:
             message, to, sent = in_flight.pop(0)
-            Merge(to, message, merge_weight(shares[to], sent)).apply(state)
+            Merge(to, message, sent / (shares[to] + sent)).apply(state)
             shares[to] += sent
         assert sum(shares) + sum(sent for _, _, sent in in_flight) == TOTAL_MASS
         after = sum(share / TOTAL_MASS * state[row] for row, share in enumerate(shares))

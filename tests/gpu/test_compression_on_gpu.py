@@ -8,6 +8,7 @@ import torch
 from support.compressors import Half
 from support.fixtures import team  # noqa: F401
 from support.gossip_in_process import gossip_workers, make_model, push
+from support.push_sum import receive
 from support.streamed_training import StreamedWorker
 
 from gosgd.gossip.compression.base import Placement, Workspace
@@ -31,9 +32,9 @@ def exchange(device, compress):
             try:
                 push(sender, receiver)
                 sender.queue.finish()
-                assert receiver.queue.poll() == 2
+                assert receive(receiver.algorithm) == 2
                 for worker in team:
-                    worker._compression_monitor.end_step()
+                    worker.payload.monitor.end_step()
                 receiver.queue.finish()
             finally:
                 torch.cuda.set_sync_debug_mode("default")

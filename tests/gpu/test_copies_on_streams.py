@@ -7,6 +7,7 @@ import pytest
 import torch
 from support.gpus import blocked
 from support.in_process import InProcess, Meeting
+from support.push_sum import push_sum, receive
 from support.remote_objects import until
 from torch import nn
 
@@ -18,7 +19,6 @@ from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS, initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.cuda_driver import Driver
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
@@ -47,14 +47,15 @@ class Worker:
         self.transport.words[control_block.INITIAL_MASS] = mass
         self.transport.words[control_block.STATE] = State.ACTIVE
         self.transport.appear()
-        self.queue = MessageQueue(self.transport, mass, self._write, self._merge)
+        self.algorithm = push_sum(self.transport, mass, self._write, self._merge)
+        self.queue = self.algorithm.queue
 
     def busy(self):
         """Return a context manager inside which no work on this worker's current stream completes."""
         return blocked(torch.accelerator.current_stream(self.device))
 
     def push(self):
-        return self.queue.push(self.queue.peers[0], self.queue.mass // 2, 1)
+        return self.algorithm.push(self.queue.peers[0], self.algorithm.mass // 2, 1)
 
     def send(self):
         """Push a message, and poll so that it is announced to the receiver."""
@@ -62,7 +63,7 @@ class Worker:
         self.poll()
 
     def poll(self):
-        return self.queue.poll()
+        return receive(self.algorithm)
 
     def step(self):
         """Add 1 to all weights."""
@@ -90,7 +91,7 @@ def pair(**options):
     meeting = Meeting(2)
     both = Worker(meeting, 0, **options), Worker(meeting, 1, **options)
     for worker in both:
-        worker.queue.discover()
+        worker.algorithm.discover()
     return meeting, *both
 
 
@@ -116,7 +117,7 @@ def test_receiver_is_notified_of_message_only_after_copy_completes(stand_in_log)
         for _ in range(5):
             here.poll()
             assert (there.poll(), here.announced()) == (0, 0)
-        assert here.queue.mass == initial_masses(2)[0] - initial_masses(2)[0] // 2, (
+        assert here.algorithm.mass == initial_masses(2)[0] - initial_masses(2)[0] // 2, (
             "the shares have left with the snapshot"
         )
         assert audit(meeting, 2).held[WorkerId(0, 0)] == initial_masses(2)[0], "but nobody could have them yet"
@@ -142,7 +143,7 @@ def test_message_is_acknowledged_and_buffer_freed_after_merge_completes(stand_in
     there.poll()
     assert there.acknowledged() == 1
     assert here.push()
-    assert audit(meeting, 2).held[WorkerId(1, 0)] == there.queue.mass
+    assert audit(meeting, 2).held[WorkerId(1, 0)] == there.algorithm.mass
     assert not stand_in_log.events("sync")
     assert there.flat.vector[0] < 1
 
@@ -154,7 +155,7 @@ def test_received_push_sum_mass_is_forwarded_only_after_acknowledgement():
     during_merge.__enter__()
     there.poll()
     with there.busy():
-        there.queue.push(there.queue.peers[0], there.queue.mass, 1)
+        there.algorithm.push(there.queue.peers[0], there.algorithm.mass, 1)
         there.poll()
         assert (there.acknowledged(), there.announced(), audit(meeting, 2).balanced) == (0, 0, True)
         during_merge.__exit__(None, None, None)
@@ -162,7 +163,7 @@ def test_received_push_sum_mass_is_forwarded_only_after_acknowledgement():
         assert (there.acknowledged(), there.announced(), audit(meeting, 2).balanced) == (1, 0, True)
     there.poll()
     assert there.announced() == 1
-    assert audit(meeting, 2).held == {WorkerId(0, 0): here.queue.mass, WorkerId(1, 0): 0}
+    assert audit(meeting, 2).held == {WorkerId(0, 0): here.algorithm.mass, WorkerId(1, 0): 0}
 
 
 @pytest.mark.parametrize("overlap", [False, True])
@@ -275,15 +276,15 @@ def test_removing_dead_peer_waits_for_pending_copy_and_reclaims_push_sum_mass(st
     busy = here.busy()
     busy.__enter__()
     here.push()
-    here.queue.remove_dead()
+    here.algorithm.remove_dead()
     assert not stand_in_log.events("sync")
     meeting.kill(there.transport.me)
     release = threading.Thread(target=lambda: until(lambda: stand_in_log.events("sync")) and busy.__exit__(*[None] * 3))
     release.start()
-    here.queue.remove_dead()
+    here.algorithm.remove_dead()
     release.join()
     ledger = audit(meeting, 2)
-    assert (here.queue.mass, ledger.held[WorkerId(0, 0)], ledger.in_flight) == (initial_masses(2)[0],) * 2 + (0,)
+    assert (here.algorithm.mass, ledger.held[WorkerId(0, 0)], ledger.in_flight) == (initial_masses(2)[0],) * 2 + (0,)
     assert ledger.balanced and here.queue.peers == []
 
 
@@ -292,10 +293,10 @@ def test_push_sum_mass_counts_as_lost_if_sender_dies_before_message_copy_finishe
     with here.busy():
         here.push()
         meeting.kill(here.transport.me)
-        there.queue.remove_dead()
+        there.algorithm.remove_dead()
     ledger = audit(meeting, 2)
     assert (there.queue.counters.received, ledger.balanced, ledger.lost) == (0, True, initial_masses(2)[0])
-    assert there.queue.mass == TOTAL_MASS - initial_masses(2)[0]
+    assert there.algorithm.mass == TOTAL_MASS - initial_masses(2)[0]
 
 
 def test_consensus_error_estimate_on_gpu_matches_cpu():

@@ -54,7 +54,7 @@ class NodeWorker:
         self.model[0].data += rank
         self.backward_pass = contextlib.ExitStack()
         self.merges = Counter()
-        self.merge, self.exchange.queue.merge = self.exchange.queue.merge, self.count_merge
+        self.merge, self.exchange.payload.merge = self.exchange.payload.merge, self.count_merge
 
     def count_merge(self, slot, weight, step, message):
         is_local = message.sender.rank // 2 == message.receiver.rank // 2

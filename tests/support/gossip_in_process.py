@@ -44,7 +44,7 @@ def gossip_workers():
         with ThreadPoolExecutor(len(made)) as pool:
             [*pool.map(lambda worker: worker.start(steps), made)]
         for worker in made:
-            worker.queue.discover()
+            worker.algorithm.discover()
             if apart:
                 worker.flat.vector.normal_()
         return made
@@ -61,7 +61,7 @@ def gossip_workers():
 def push(sender, *receivers):
     """Send every block to all receivers, which share one buffer per block. The mass is split evenly with the sender."""
     copies = {}
-    for block, mass in enumerate([*sender.queue.masses]):
+    for block, mass in enumerate([*sender.algorithm.masses]):
         for receiver in receivers:
             peer = next(peer for peer in sender.queue.peers if peer.member == receiver.me)
-            assert sender.queue.push(peer, mass // (len(receivers) + 1), 0, block, copies)
+            assert sender.algorithm.push(peer, mass // (len(receivers) + 1), 0, block, copies)

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 from support.in_process import InProcess, Meeting
+from support.push_sum import push_sum, receive, remove_dead
 from support.remote_objects import Handle, in_a_thread, in_new_process
 from torch import Tensor
 
@@ -31,8 +32,6 @@ from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJ
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.gossip.methods.gosgd import leaving
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
 class Actor:
@@ -51,7 +50,8 @@ class Actor:
         words = self.transport.words
         words[control_block.INITIAL_MASS] = mass
         words[control_block.STATE] = State.JOINING if joining else State.ACTIVE
-        self.queue = MessageQueue(self.transport, mass, self._write, self._merge, patience)
+        self.algorithm = push_sum(self.transport, mass, self._write, self._merge, patience=patience)
+        self.queue = self.algorithm.queue
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport)
         self.step = 0
@@ -76,7 +76,7 @@ class Actor:
         return self.transport.me
 
     def mass(self) -> int:
-        return self.queue.mass
+        return self.algorithm.mass
 
     def counters(self) -> dict[str, int]:
         return asdict(self.queue.counters)
@@ -98,20 +98,20 @@ class Actor:
         return self.torn
 
     def discover(self) -> list[WorkerId]:
-        self.queue.discover()
+        self.algorithm.discover()
         return [peer.member for peer in self.queue.peers]
 
     def poll(self) -> int:
-        return self.queue.poll()
+        return receive(self.algorithm)
 
     def remove_dead(self) -> list[WorkerId]:
-        return self.queue.remove_dead()
+        return remove_dead(self.algorithm)
 
     def push(self, rank: int, shares: int | None = None) -> bool:
         """Send a message to the newest known process of a rank, by default with half of this worker's mass."""
         self.step += 1
         peer = max((peer for peer in self.queue.peers if peer.member.rank == rank), key=lambda peer: peer.member)
-        return self._push(peer, self.queue.mass // 2 if shares is None else shares)
+        return self._push(peer, self.algorithm.mass // 2 if shares is None else shares)
 
     def push_many(self, rank: int, times: int) -> int:
         """Push and poll repeatedly; return the number of sent messages."""
@@ -150,8 +150,8 @@ class Actor:
                 if peer.state() == State.JOINING or peer in self.queue.available(self.step)
             ]
             if candidates and self.transport.words[control_block.STATE] == State.ACTIVE:
-                self._push(generator.choice(candidates), self.queue.mass // 2)
-            self.queue.poll()
+                self._push(generator.choice(candidates), self.algorithm.mass // 2)
+            self.algorithm.receive()
             if made % 64 == 0 or self.transport.words[control_block.STATE] == State.JOINING:
                 self.discover()
             if until is not None and made % 16 == 0 and Path(until).exists():
@@ -171,7 +171,7 @@ class Actor:
 
     def leave_once(self) -> bool | None:
         self.step += 1
-        return leaving.leave(self.queue, self.step)
+        return self.algorithm.try_to_leave(self.step)
 
     def must_begin(self) -> bool:
         """Return whether this joining worker must restart training from its own weights, because no peer has any."""
@@ -179,8 +179,8 @@ class Actor:
 
     def mint(self) -> int:
         """Create new mass if this worker has almost none left, and return its mass."""
-        self.queue.mint()
-        return self.queue.mass
+        self.algorithm.replenish()
+        return self.algorithm.mass
 
     def close(self) -> None:
         self.transport.close()
@@ -195,7 +195,7 @@ class Actor:
         return child
 
     def _push(self, peer: Peer, shares: int) -> bool:
-        return self.queue.push(peer, shares, self.step)
+        return self.algorithm.push(peer, shares, self.step)
 
     def _write(self, slot: Tensor, message_id: MessageId) -> None:
         self._vector.fill_(self.step * 8 + self.transport.me.rank)

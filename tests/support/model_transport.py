@@ -10,11 +10,14 @@ from dataclasses import InitVar, dataclass
 from functools import partial
 from typing import Any
 
+from support.push_sum import ScriptedPushes
+
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import MailboxLayout, State, WorkerId
 from gosgd.gossip.communication.queue.mass import initial_masses
-from gosgd.gossip.communication.queue.message import Counters, MessageId
+from gosgd.gossip.communication.queue.message import Counters, MessageId, Payload
 from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.methods.gosgd.algorithm import PushSum
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 PAYLOAD = 2
@@ -190,7 +193,7 @@ SHARED = 1 << 20
 
 
 @dataclass
-class Player:
+class Player(Payload):
     """A worker as its program sees it: a message queue whose copies and merges detect torn or duplicated payloads.
 
     Attributes:
@@ -203,16 +206,18 @@ class Player:
     messages: int = 0
     fed: bool = False
     shared: int = 0
+    diverged: bool = False
 
     def __post_init__(self, mass: int) -> None:
-        self.queue = MessageQueue(self.transport, mass, self.write, self.merge)
+        self.queue = MessageQueue(self.transport, self)
+        self.algorithm = PushSum(self.queue, ScriptedPushes(), mass)
 
     def forget_counts(self) -> None:
         """Reset the statistics counters, which do not affect the protocol, so that equivalent states compare equal."""
         self.queue.counters = Counters()
 
     def result(self) -> int:
-        return self.queue.mass
+        return self.algorithm.mass
 
     def _ask(self, work: Callable[[], None]) -> Late | None:
         if self.stream is None:
@@ -224,6 +229,9 @@ class Player:
     def write(self, slot: tuple[WorkerId, int] | None, message_id: MessageId) -> Late | None:
         self.messages += 1
         return slot and self._ask(partial(self._store, slot, self.shared or _payload(message_id)))
+
+    def approve(self, message_id: MessageId) -> bool:
+        return not self.diverged
 
     def _store(self, slot: tuple[WorkerId, int], value: int) -> None:
         for word in range(PAYLOAD):
@@ -241,8 +249,8 @@ class Player:
 
     def push(self, rank: int, whole: bool = False) -> bool:
         peer = next((peer for peer in self.queue.peers if peer.member.rank == rank), None)
-        shares = self.queue.mass if whole else self.queue.mass // 2
-        return peer is not None and self.queue.push(peer, shares, self.messages + 1)
+        shares = self.algorithm.mass if whole else self.algorithm.mass // 2
+        return peer is not None and self.algorithm.push(peer, shares, self.messages + 1)
 
 
 Operation = Callable[[Player], Any]

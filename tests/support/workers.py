@@ -22,7 +22,6 @@ from gosgd.gossip.communication.parameter_server.server import Server
 from gosgd.gossip.communication.queue.mass import MassLedger
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import peer_exchange
-from gosgd.gossip.methods.gosgd import receiving
 
 
 def make_model(kind: str) -> nn.Module:
@@ -160,7 +159,7 @@ class Worker:
 
     def maintain(self) -> None:
         """Merge received messages without a step."""
-        receiving.poll(self.exchange.queue, self.exchange.steps)
+        self.exchange.algorithm.poll(self.exchange.steps)
 
     def published(self) -> list[tuple[int, int, np.ndarray]]:
         """Return (rank, step, weights) of each worker's newest published snapshot."""

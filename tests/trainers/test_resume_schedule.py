@@ -8,12 +8,12 @@ import random
 
 import torch
 from support.in_process import InProcess, Meeting
+from support.push_sum import push_sum
 
 from gosgd.configs import load
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.queue.mass import initial_masses, split_mass
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.communication.queue.mass import initial_masses
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
@@ -47,7 +47,8 @@ class TrainWorker:
         mass = initial_masses(WORKERS)[rank]
         self.transport.words[control_block.INITIAL_MASS] = mass
         self.transport.words[control_block.STATE] = State.ACTIVE
-        self.queue = MessageQueue(self.transport, mass, self.write, self.merge)
+        self.algorithm = push_sum(self.transport, mass, self.write, self.merge)
+        self.queue = self.algorithm.queue
         self.checkpoints = Checkpoints(folder, rank)
         self.transport.appear()
 
@@ -59,7 +60,7 @@ class TrainWorker:
 
     def push(self, rank: int) -> None:
         peer = next(peer for peer in self.queue.peers if peer.member.rank == rank)
-        assert self.queue.push(peer, split_mass(self.queue.mass)[1], self.step)
+        assert self.algorithm.push(peer, self.algorithm.mass // 2, self.step)
 
     def write(self, slot, message_id) -> None:
         slot.copy_(self.flat.vector)
@@ -90,7 +91,7 @@ def job(run: RunConfig, data, folder, schedule, resume: bool = False) -> list[to
     meeting = Meeting(WORKERS)
     trainees = [TrainWorker(run, data, meeting, rank, folder) for rank in range(WORKERS)]
     for one in trainees:
-        one.queue.discover()
+        one.algorithm.discover()
         if resume:
             one.load()
     for pairs in schedule:
@@ -100,8 +101,8 @@ def job(run: RunConfig, data, folder, schedule, resume: bool = False) -> list[to
             trainees[a].push(b)
             trainees[b].push(a)
         for one in trainees:
-            one.queue.poll()
-    assert [one.queue.mass for one in trainees] == initial_masses(WORKERS)
+            one.algorithm.receive()
+    assert [one.algorithm.mass for one in trainees] == initial_masses(WORKERS)
     for one in trainees:
         one.save()
     return [one.flat.vector for one in trainees]

@@ -46,7 +46,7 @@ def describe_masses(exchange: Exchange) -> ShardedTensorSlices | None:
     """Return GoSGD's masses as rows of (start, stop, mass) in the unsharded vector. They differ by block and shard."""
     if not isinstance(exchange, VectorGossip):
         return None
-    flat, shard, masses = exchange.flat, exchange.job.shard or Shard(), exchange.queue.masses
+    flat, shard, masses = exchange.flat, exchange.job.shard or Shard(), exchange.algorithm.masses
     parts = flat.whole(flat.vector).parts
     rows = []
     for block, mass in enumerate(masses):

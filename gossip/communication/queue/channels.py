@@ -316,6 +316,16 @@ class Channels(Peers[Channel]):
 
     # ---- exited workers
 
+    def discover(self) -> None:
+        """Open channels to the workers that have started since the last call."""
+        if newcomers := self.newcomers():
+            self.remove_dead()
+            self.admit(newcomers)
+
+    def check_members(self) -> None:
+        if self.is_check_due():
+            self.remove_dead()
+
     def remove_dead(self) -> list[WorkerId]:
         """Remove and return the peers that have left or died, after reading their last fragments."""
         exited_peers = [peer for peer in self.peers if self._gone(peer)]

@@ -6,7 +6,6 @@ floating-point total would drift.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 TOTAL_MASS = 1 << 62
@@ -24,35 +23,6 @@ def initial_masses(workers: int) -> list[int]:
         raise ValueError(f"got {workers} workers, expected at least 1")
     mass_per_worker, remainder = divmod(TOTAL_MASS, workers)
     return [mass_per_worker + (worker < remainder) for worker in range(workers)]
-
-
-def split_mass(mass_units: int, parts: int = 2) -> tuple[int, int]:
-    """Split an integer push-sum weight into (kept, sent), where the sent fraction is 1 / `parts`.
-
-    GoSGD sends half (thesis alg. 4). The sent amount is rounded down, so it is 0 for a weight of one unit.
-    """
-    assert mass_units >= 0
-    sent_mass = mass_units // parts
-    return mass_units - sent_mass, sent_mass
-
-
-def mass_top_up(others: Iterable[int]) -> int:
-    """Return how much to add to a push-sum weight that is almost zero, given the peers' push-sum weights.
-
-    After hundreds of failures, all push-sum weights are tiny. The amount is then capped at the largest of `others`,
-    because this worker's model would otherwise dominate every average.
-    """
-    max_peer_mass = max(others, default=0)
-    return min(MASS_TOP_UP, max(LOW_MASS_THRESHOLD, max_peer_mass)) if max_peer_mass else MASS_TOP_UP
-
-
-def merge_weight(own: int, message_mass: int) -> float:
-    """Return a message's mixing coefficient in (0, 1], given the push-sum weights of the receiver and the message.
-
-    The result is exactly 1 if `own` is 0, so the message then replaces the receiver's model.
-    """
-    assert own >= 0 and message_mass > 0
-    return message_mass / (own + message_mass)
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,8 @@
-"""Data types of the message queue: message ids, pending sends, per-peer state and counters."""
+"""Data types of the message queue: messages and their payload, pending sends, per-peer state and counters."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -22,12 +22,40 @@ class MessageId(NamedTuple):
     block: int = 0
 
 
-WriteCallback = Callable[[Slot | None, MessageId], Event | None]
-"""Callback that copies the local weights into a message buffer. It gets None if an already filled buffer is reused.
-Returns the completion event, or None if the copy is already done."""
-MergeCallback = Callable[[Slot, float, int, MessageId], Event | None]
-"""Callback (buffer, mixing coefficient in (0, 1], sender's step, message id) that averages a message into the model.
-Returns the completion event, or None if the merge is already done."""
+class Message(NamedTuple):
+    """A message that a worker must merge. It is one of its own if that could not be delivered."""
+
+    id: MessageId
+    mass: int
+    step: int  # the sender's step at send time
+    slot: Slot | None  # None if the weights are unreadable or have diverged, so that only the mass is merged
+    is_own: bool = False
+
+    @property
+    def has_peer_weights(self) -> bool:
+        return self.slot is not None and not self.is_own
+
+
+class Payload(ABC):
+    """The contents of messages. A write or a merge returns its GPU event, or None if it is already done.
+
+    Attributes:
+        needs_own_weights: whether a compressed message can only be decoded with the receiver's own weights.
+    """
+
+    needs_own_weights = False
+
+    @abstractmethod
+    def write(self, slot: Slot | None, message_id: MessageId) -> Event | None:
+        """Copy a block of the weights into a message buffer. `slot` is None if a filled buffer is reused."""
+
+    def approve(self, message_id: MessageId) -> bool:
+        """Return whether a message whose write has completed may be sent. Diverged weights must not be."""
+        return True
+
+    @abstractmethod
+    def merge(self, slot: Slot, weight: float, step: int, message_id: MessageId) -> Event | None:
+        """Set a block of the weights to (1 - weight) * block + weight * slot. `step` is that of the sender."""
 
 
 @dataclass(slots=True)
@@ -42,8 +70,8 @@ class PendingSend:
     announced_at: float | None = None  # when a paced message leaves for another host
 
 
-ReusableSends = dict[int, PendingSend]
-"""Unacknowledged messages by block index. Their buffers hold the current weights, so more sends need no new copy."""
+Batch = dict[int, PendingSend]
+"""The messages sent since the weights last changed, by block. Additional sends reuse their buffers without a copy."""
 
 
 @dataclass(slots=True, eq=False)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from abc import ABC, abstractmethod
+import math
+import time
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from gosgd.gossip.communication.membership.control_block import ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.control_block import ControlBlock
 from gosgd.gossip.communication.membership.mailboxes import MailboxReader
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.status import WorkerStatus
@@ -38,7 +39,7 @@ class KnownPeer:
 PeerType = TypeVar("PeerType", bound=KnownPeer)
 
 
-class Peers(ABC, Generic[PeerType]):
+class Peers(Generic[PeerType]):
     """Maintains the list of peers. Subclasses implement the messaging."""
 
     def __init__(self, transport: Transport, peer_type: type[PeerType]) -> None:
@@ -47,23 +48,23 @@ class Peers(ABC, Generic[PeerType]):
         self.peers: list[PeerType] = []
         self.peer_statuses: list[WorkerStatus] = []
         self.joining = JoinPolicy()  # decides which peer sends weights to a joining worker
-        self.checked_at = 0.0  # monotonic time of the last check for dead peers
+        self._checked_at = -math.inf  # monotonic time of the last check for dead peers
         self._peer_type = peer_type
-        self._mailboxes = MailboxLayout(transport.capacity, transport.blocks)
+        self._mailboxes = transport.mailbox_layout
         self._known_generations = [0] * transport.capacity
 
-    def discover(self) -> None:
-        """Add the workers that joined since the last call, including dead workers, which may have sent messages.
+    def newcomers(self) -> list[PeerType]:
+        """Return the workers that joined since the last call, including dead workers, which may have sent messages.
 
-        When a rank restarts, its old process is removed before anything is sent to the new process, because messages to
-        both would use the same shared-memory fields.
+        Remove the dead peers before passing the result to `admit`. Messages to a restarted rank use the same
+        shared-memory fields as those to its old process.
 
         Raises:
             UserError: a peer has a different model, and this worker has not started training yet.
         """
         generation_counts = [*self.transport.generations()]
         if generation_counts == self._known_generations:
-            return
+            return []
         new_peers = []
         for rank, count in enumerate(generation_counts):
             known_generations = self._known_generations[rank]
@@ -78,8 +79,10 @@ class Peers(ABC, Generic[PeerType]):
                     self._set_peers(self.peers + replaced_peers)
                 new_peers.append(latest_peer)
         self._known_generations = generation_counts
-        self.remove_dead()
-        self._set_peers(self.peers + new_peers)
+        return new_peers
+
+    def admit(self, newcomers: list[PeerType]) -> None:
+        self._set_peers(self.peers + newcomers)
 
     def _set_peers(self, peers: list[PeerType]) -> None:
         self.peers = peers
@@ -123,18 +126,20 @@ class Peers(ABC, Generic[PeerType]):
             return [*self.peers]
         return [peer for peer in self.peers if not self.transport.long_unreachable(peer.member)]
 
-    def check_members(self, now: float) -> None:
-        """Periodically check that this worker still belongs to the job, and remove exited peers."""
+    def is_check_due(self) -> bool:
+        """Return whether it is time to remove exited peers. If so, check that this worker still belongs to the job."""
         # Simulated workers take turns, so steps are far apart in real time. A longer interval avoids a check per step.
         interval_scale = max(1.0, len(self.peers) / 4) if self.transport.clock.simulated else 1.0
-        if now - self.checked_at > _LIVENESS_CHECK_INTERVAL_S * interval_scale:
-            self.checked_at = now
-            self.joining.check_membership()
-            self.remove_dead()
+        now = time.monotonic()
+        if now - self._checked_at <= _LIVENESS_CHECK_INTERVAL_S * interval_scale:
+            return False
+        self._checked_at = now
+        self.joining.check_membership()
+        return True
 
-    @abstractmethod
-    def remove_dead(self) -> list[WorkerId]:
-        """Remove and return the peers that have left or have definitely died."""
+    def check_soon(self) -> None:
+        """Make the next `is_check_due` return True."""
+        self._checked_at = -math.inf
 
     def _gone(self, peer: PeerType) -> bool:
         was_replaced = self._known_generations[peer.member.rank] > peer.member.generation + 1

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
 from gosgd.gossip.communication.deadline import Deadline
-from gosgd.gossip.communication.membership.control_block import ControlBlock
+from gosgd.gossip.communication.membership.control_block import ControlBlock, MailboxLayout
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.member_table import MemberTable
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
@@ -59,6 +59,10 @@ class Transport(MemberTable):
     @cached_property
     def status(self) -> OwnStatus:
         return OwnStatus(self.words, self.blocks)
+
+    @property
+    def mailbox_layout(self) -> MailboxLayout:
+        return MailboxLayout(self.capacity, self.blocks)
 
     @cached_property
     def deadline(self) -> Deadline:

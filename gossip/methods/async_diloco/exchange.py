@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import random
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -175,7 +174,7 @@ class AsyncDiLoCo(PeerExchange):
 
     def _maintain(self) -> None:
         self.queue.discover()
-        self.queue.check_members(time.monotonic())
+        self.queue.check_members()
         is_starting = self.status.state == State.ACTIVE and not self._process_steps and not self.status.finished
         if is_starting and self.job.clock.simulated:  # workers do not take turns yet
             return

@@ -9,16 +9,18 @@ from __future__ import annotations
 
 import json
 import logging
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Generic, Protocol, TypeVar
 
 import torch
 from torch import Tensor, nn
 
 from gosgd.gossip.communication.membership.member import State, WorkerId
-from gosgd.gossip.communication.membership.status import OwnStatus
+from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
+from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
 from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.added_tensors import REASON_UNFROZEN, AddedTensor, AddedTensorFinder
@@ -28,52 +30,78 @@ _log = logging.getLogger("gosgd")
 _MAX_NAMES_SHOWN = 6
 _FIRST_DIRECTORY_INDEX = 1000
 """Late-added tensors get numbered shared-memory directories, as model shards do. Start high to avoid collisions."""
+_WAIT_FOR_ANNOUNCER_S = 5.0
+"""If no peer can supply values for newly added tensors for this long, a worker continues with its local values."""
 
 
-class GroupExchange(Protocol):
-    """The subset of the `Exchange` interface that a `TensorGroup` needs."""
+class TensorGroup:
+    """Tensors created or unfrozen during training, which are averaged together in a second gossip exchange.
 
-    status: OwnStatus
-
-    def start(self) -> bool: ...
-
-    def step(self) -> None: ...
-
-
-E = TypeVar("E", bound=GroupExchange)
-GroupExchangeFactory = Callable[[nn.Module, Job, bool], E]
-"""Builds the exchange for tensors added during training. The bool is True on the worker that detected them first."""
-
-
-class TensorGroup(Generic[E]):
-    """Tensors created or unfrozen during training, which are averaged together in a separate gossip exchange.
-
-    The exchange uses placeholder parameters, so it can run before this worker has created the real tensors.
+    The exchange uses placeholder parameters, so it can run before this worker has created the real tensors. It sends
+    only after it has received values.
 
     Args:
         layout: name, shape and dtype of each tensor.
         local_tensors: the tensors that this worker already has, by name.
+        leader: the exchange of the model, whose options and message rate the group copies.
     """
 
-    exchange: E
-
     def __init__(
-        self, layout: Sequence[tuple[str, list[int], str]], local_tensors: dict[str, AddedTensor], device: torch.device
+        self,
+        layout: Sequence[tuple[str, list[int], str]],
+        local_tensors: dict[str, AddedTensor],
+        leader: VectorGossip,
+        job: Job,
+        mass: int,
     ) -> None:
-        self.module = nn.Module()
+        module = nn.Module()
         self.placeholders: dict[str, Tensor] = {}
         self._bound_tensors: dict[str, AddedTensor] = {}
         for name, shape, dtype in layout:
-            values = torch.zeros(shape, dtype=getattr(torch, dtype), device=device)
+            values = torch.zeros(shape, dtype=getattr(torch, dtype), device=leader.flat.vector.device)
             self.placeholders[name] = nn.Parameter(values, requires_grad=False)
-            self.module._parameters[name] = self.placeholders[name]  # type: ignore[assignment]
-        self._local_tensors = local_tensors
+            module._parameters[name] = self.placeholders[name]  # type: ignore[assignment]
+        options = leader.options.model_dump() | {"rho": leader.policy.rho, "local": None, "rule": None}
+        self.exchange = VectorGossip(module, job=job, seed=leader.seed, leader=leader, mass=mass, **options)
+        self._leader = leader
+        self._weights_last_seen = time.monotonic()
+        self.bind(local_tensors)
+        self.exchange.start_without_waiting()
 
-    def open(self, open_group: GroupExchangeFactory[E], job: Job, announced: bool) -> None:
-        self.exchange = open_group(self.module, job, announced)
-        self.bind(self._local_tensors)
-        self._local_tensors = {}
-        self.exchange.start()
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this worker has never had valid values for these tensors."""
+        return self.exchange.status.state == State.JOINING and not self.exchange.is_recovering
+
+    def merge_before_update(self) -> None:
+        self.restore_views()
+        if self.exchange.status.state != State.JOINING:
+            self.exchange.flat.check()
+            self.exchange.merge_before_update()
+
+    def step(self) -> None:
+        self.restore_views()
+        self.exchange.steps = self._leader.steps - 1
+        if self.is_waiting:
+            self.exchange.flat.check()
+            self._poll_for_weights()
+        else:
+            self.exchange.policy.rho = self._leader.policy.rho
+            self.exchange.step()
+
+    def answer(self) -> None:
+        if self.is_waiting:
+            self._poll_for_weights()
+        else:
+            self.exchange.answer()
+
+    def _poll_for_weights(self) -> None:
+        self.exchange.receive()
+        now = time.monotonic()
+        if not self.is_waiting or not first_weights.weights_are_lost(self.exchange.queue):
+            self._weights_last_seen = now
+        elif now - self._weights_last_seen > _WAIT_FOR_ANNOUNCER_S:
+            self.exchange.status.activate_with_local_weights()
 
     def tensors(self) -> list[Tensor]:
         """Return those of the group's tensors that this worker has."""
@@ -107,29 +135,19 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
     return tensor.shape, tensor.dtype, tensor.device
 
 
-class AddedTensorGroups(AddedTensorSearch, Generic[E]):
+class AddedTensorGroups(AddedTensorSearch):
     """Manages a separate gossip exchange for each group of tensors created or unfrozen during training."""
 
     exchanges_added_tensors = True
 
-    def __init__(
-        self,
-        job: Job,
-        me: WorkerId,
-        tensors: AddedTensorFinder,
-        device: torch.device,
-        open_group: GroupExchangeFactory[E],
-        show: Callable[[str], None],
-    ) -> None:
-        super().__init__(job, tensors)
+    def __init__(self, leader: VectorGossip, tensors: AddedTensorFinder, show: Callable[[str], None]) -> None:
+        super().__init__(leader.job, tensors)
+        self._leader = leader
         self._show = show
-        self._worker_id = me
-        self._device = device
-        self._open_group = open_group
-        self.groups: list[TensorGroup[E]] = []
+        self.groups: list[TensorGroup] = []
 
     @property
-    def exchanges(self) -> list[E]:
+    def exchanges(self) -> list[VectorGossip]:
         return [group.exchange for group in self.groups]
 
     def values_by_name(self) -> dict[str, Tensor]:
@@ -139,8 +157,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
     def after_step(self, process_steps: int) -> None:
         super().after_step(process_steps)
         for group in self.groups:
-            group.restore_views()
-            group.exchange.step()
+            group.step()
 
     def join_announced_groups(self) -> None:
         if self._next_announcement_path().exists():
@@ -172,26 +189,23 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
             else:
                 self._report_not_exchanged(added)
         if layout:
-            proposal = json.dumps({"announcer": self._worker_id, "layout": layout})
+            proposal = json.dumps({"announcer": self._leader.me, "layout": layout})
             write_shm_text(self._next_announcement_path(), proposal, replace=False)
         return bool(layout)
 
     def _can_average(self, tensor: Tensor) -> bool:
-        return tensor.device == self._device and tensor.element_size() > 1
+        return tensor.device == self._leader.flat.vector.device and tensor.element_size() > 1
 
     def _join_next_group(self, local_tensors: dict[str, AddedTensor]) -> None:
         announcement = json.loads(self._next_announcement_path().read_text("utf-8"))
         directory = self._job.directory.shard_directory(_FIRST_DIRECTORY_INDEX + len(self.groups))
-        group: TensorGroup[E] = TensorGroup(announcement["layout"], local_tensors, self._device)
         # `supervised=True` stops this exchange from deleting its shared memory; the model's exchange does that.
         job = replace(self._job, directory=directory, supervised=True)
-        is_creator = WorkerId(*announcement["announcer"]) == self._worker_id
-        group.open(self._open_group, job, is_creator)
+        is_creator = WorkerId(*announcement["announcer"]) == self._leader.me
+        group = TensorGroup(announcement["layout"], local_tensors, self._leader, job, TOTAL_MASS if is_creator else 0)
         self.groups.append(group)
         first_name, *other_names = group.placeholders
-        _log.info(
-            "worker %d: also exchanges %r and %d more tensors", self._worker_id.rank, first_name, len(other_names)
-        )
+        _log.info("worker %d: also exchanges %r and %d more tensors", self._job.rank, first_name, len(other_names))
         if is_creator:
             self._log_added_tensors([local_tensors[name] for name in group.placeholders])
 

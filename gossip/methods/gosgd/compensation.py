@@ -74,20 +74,20 @@ class Compensation:
         self._recent_steps = 0.0
         self._recent_update_weight = 0.0
 
-    def count_update(self) -> None:
+    def count_update(self, mass: int) -> None:
         """Record the push-sum weight held during this optimizer step. Call this before messages change that weight."""
         if not self._enabled:
             return
         queue = self._queue
         if self._mean_mass:
             # No worker can hold more than (worker count x mean), but the mean may be stale just after a peer leaves.
-            self._local_update_weight += min(queue.mass / self._mean_mass, len(self._snapshots))
+            self._local_update_weight += min(mass / self._mean_mass, len(self._snapshots))
         else:  # the mean push-sum weight is unknown, as just after a worker failure, so assume an average share
             self._local_update_weight += 1.0
         queue.status.set_update_weight(self._local_update_weight)
         if self._update_count % _WINDOW_STEPS == 0:
             training_peers = self._read_updates()
-            self._mean_mass = self._compute_mean_mass(training_peers)
+            self._mean_mass = self._compute_mean_mass(mass, training_peers)
             self._choose_factors(self._recent_update_weight / self._recent_steps if self._recent_steps else 1.0)
         self._update_count += 1
 
@@ -123,14 +123,14 @@ class Compensation:
             return False
         return transport.same_host(transport.me, peer.member) or now - snapshot.changed_at > _REMOTE_STATUS_TIMEOUT_S
 
-    def _compute_mean_mass(self, peers: list[Peer]) -> float | None:
+    def _compute_mean_mass(self, mass: int, peers: list[Peer]) -> float | None:
         """Return the total held and in-flight push-sum weight per worker, or None if peers disagree on who is alive."""
         queue = self._queue
         worker_ids = [queue.transport.me] + [peer.member for peer in peers]
         if worker_ids != self._training_workers:
             self._training_workers, self._membership_crc = worker_ids, zlib.crc32(repr(sorted(worker_ids)).encode())
         checksum = self._membership_crc
-        local_claim = queue.mass + sum([peer.net_sent for peer in peers])
+        local_claim = mass + sum([peer.net_sent for peer in peers])
         queue.status.set_mass_claim(local_claim, checksum)
         total_mass = local_claim
         for peer in peers:

@@ -13,11 +13,11 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import RangeRequest, WorkerId
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
+from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.compression.base import RoundingCompressor
 from gosgd.gossip.compression.range_monitor import RangeMonitor
 from gosgd.gossip.compression.weight_codec import WeightCodec
 from gosgd.gossip.methods.base import log
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 _WIDENING_FRACTION = 0.25
 """A worker asks for a wider range if more than this fraction of a message was out of range."""
@@ -39,9 +39,9 @@ _WARM_UP_GROWTH = 3
 class CompressionMonitor:
     """The events that a monitor observes. This base class ignores them."""
 
-    def __init__(self, queue: MessageQueue) -> None:
-        self._rank = queue.transport.me.rank
-        self._reads = CompletionQueue(blocking=queue.transport.clock.simulated)
+    def __init__(self, transport: Transport) -> None:
+        self._rank = transport.me.rank
+        self._reads = CompletionQueue(blocking=transport.clock.simulated)
 
     def weights_replaced(self, block: int) -> None:
         """Note that a block was initialized, loaded or copied from a peer."""
@@ -96,12 +96,12 @@ class RangeRequester(CompressionMonitor):
     would only pull the others towards its own weights. Exact blocks are the last resort, because they fill a slow link.
     """
 
-    def __init__(self, codec: WeightCodec, queue: MessageQueue) -> None:
-        super().__init__(queue)
+    def __init__(self, codec: WeightCodec, transport: Transport) -> None:
+        super().__init__(transport)
         self._parameters = codec.parameters
         self._compressors = codec.compressors
-        self._status = queue.status
-        self._status_of = queue.transport.status_of
+        self._status = transport.status
+        self._status_of = transport.status_of
         self._scores = {
             block: torch.zeros_like(compressor.distances, dtype=torch.int8)
             for block, compressor in self._compressors.items()
@@ -203,8 +203,8 @@ class RoundingMonitor(CompressionMonitor):
     It follows a sample of each block, and compares the two whenever the number of steps has doubled.
     """
 
-    def __init__(self, codec: WeightCodec, compressor: RoundingCompressor, queue: MessageQueue) -> None:
-        super().__init__(queue)
+    def __init__(self, codec: WeightCodec, compressor: RoundingCompressor, transport: Transport) -> None:
+        super().__init__(transport)
         self._name = codec.compression.name
         self._compressor = compressor
         self._samples = [_sample_rows(parameters) for parameters in codec.parameters]
@@ -263,9 +263,9 @@ def _sample_rows(parameters: Tensor) -> Tensor:
     return parameters[: rows * _ROW_LENGTH].view(rows, _ROW_LENGTH)[:: max(1, rows // _SAMPLED_ROWS)]
 
 
-def create_monitor(codec: WeightCodec | None, queue: MessageQueue) -> CompressionMonitor:
+def create_monitor(codec: WeightCodec | None, transport: Transport) -> CompressionMonitor:
     if codec is not None and codec.compression.sizer.has_range:
-        return RangeRequester(codec, queue)
+        return RangeRequester(codec, transport)
     if codec is not None and isinstance(codec.compression.sizer, RoundingCompressor):
-        return RoundingMonitor(codec, codec.compression.sizer, queue)
-    return CompressionMonitor(queue)
+        return RoundingMonitor(codec, codec.compression.sizer, transport)
+    return CompressionMonitor(transport)

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gosgd.gossip.analysis.simulator import ActiveWorkers, ConsensusSimConfig, Simulation
-from gosgd.gossip.communication.queue.mass import TOTAL_MASS, initial_masses, merge_weight, split_mass
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS, initial_masses
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.communication_matrices import Merge
 from gosgd.gossip.methods.gosgd.adaptive_peers import AdaptiveRule, PeerState
@@ -125,10 +125,10 @@ class GossipSimulation(Simulation):
 
     def push(self, repeat: int, sender: int, receiver: int, parts: int = 2) -> None:
         """Send a snapshot of the model with 1 / `parts` of the sender's push-sum weight."""
-        kept_mass, sent_mass = split_mass(int(self.shares[repeat, sender]), parts)
+        sent_mass = int(self.shares[repeat, sender]) // parts
         if not sent_mass:
             return
-        self.shares[repeat, sender] = kept_mass
+        self.shares[repeat, sender] -= sent_mass
         self._total_held_mass[repeat] -= sent_mass
         self.sent += 1
         message = Message(self.weights[repeat, sender], sent_mass, sender)
@@ -142,7 +142,7 @@ class GossipSimulation(Simulation):
         self._accrue_credit((repeat, receiver))
         receiver_mass = int(self.shares[repeat, receiver])
         state = {"receiver": self.weights[repeat, receiver], "message": message.vector}
-        Merge("receiver", "message", merge_weight(receiver_mass, message.shares)).apply(state)
+        Merge("receiver", "message", message.shares / (receiver_mass + message.shares)).apply(state)
         self.shares[repeat, receiver] = receiver_mass + message.shares
         self._total_held_mass[repeat] += message.shares
 
@@ -199,7 +199,7 @@ class AdaptiveGossipSimulation(GossipSimulation):
 
     def _push_to_best_peer(self, repeat: int, worker: int) -> None:
         rules, sender_rule = self._adaptive_rules[repeat], self._adaptive_rules[repeat][worker]
-        mass_units = split_mass(int(self.shares[repeat, worker]))[1]
+        mass_units = int(self.shares[repeat, worker]) // 2
         if not mass_units:
             return
         peers = [peer for peer in range(self.settings.workers) if peer != worker]
@@ -215,6 +215,6 @@ class AdaptiveGossipSimulation(GossipSimulation):
 
     def merge(self, repeat: int, receiver: int, message: Message) -> None:
         rules = self._adaptive_rules[repeat]
-        weight = merge_weight(int(self.shares[repeat, receiver]), message.shares)
+        weight = message.shares / (int(self.shares[repeat, receiver]) + message.shares)
         rules[receiver].merged(weight, rules[message.sender].drift)
         super().merge(repeat, receiver, message)

@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch import Event, Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from gosgd.gossip.communication.membership.member import State
-from gosgd.gossip.communication.queue.message import MessageId
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.cuda_ipc import get_cuda_ipc
 from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
-from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.methods.asynchronous_rule import AsynchronousRule
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.gosgd.added_tensor_groups import AddedTensorGroups
-from gosgd.gossip.methods.gosgd.group_gossip import GroupGossip
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
-from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED, REASON_OUTSIDE_MODEL
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling, find_closure
 from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
@@ -46,6 +41,7 @@ class GoSGD(VectorGossip):
         super().__init__(*arguments, **options)
         rule = self.options.update_rule()
         self._rule = None if rule is None else AsynchronousRule(rule, self, lambda line: self._show(line))
+        self.payload.rule = self._rule
         self.rule_runner = None if self._rule is None else self._rule.runner
         self._lr_scaling = LearningRateScaling(lambda: self.lr_factor, self.flat, self._added_tensor_lr_factors)
         self._unscaled_steps = 0
@@ -55,14 +51,7 @@ class GoSGD(VectorGossip):
         self.tracer.lr_factor = lambda: self._lr_scaling.applied
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport)
-        self._tensor_groups = AddedTensorGroups(
-            self.job,
-            self.me,
-            self._runtime.added.tensors,
-            self.flat.vector.device,
-            self._open_group,
-            lambda line: self._show(line),
-        )
+        self._tensor_groups = AddedTensorGroups(self, self._runtime.added.tensors, lambda line: self._show(line))
         if not self.options.adopt:
             self._runtime.added.harmless_reasons = {REASON_MODIFIED, OPTIMIZER_COPY, REASON_OUTSIDE_MODEL}
         elif self.job.hosts is None and self.job.shard is None:
@@ -75,8 +64,7 @@ class GoSGD(VectorGossip):
         if job.shard is not None:
             options.check_sharding()
         if job.hosts is None:
-            ipc = None if options.memory == "host" else get_cuda_ipc(self.flat.vector)
-            return SharedMemory(job.directory, job.rank, self._message_spec(options.message_slots(numel)), ipc=ipc)
+            return super()._open_transport()
         has_local_peers = len(job.hosts.local_ranks) > 1
         uses_ipc = options.memory == "device" or (options.memory == "auto" and has_local_peers)
         ipc = get_cuda_ipc(self.flat.vector) if uses_ipc else None
@@ -88,11 +76,6 @@ class GoSGD(VectorGossip):
         return MultiHost(job.directory, job.rank, spec, job.hosts, ipc, receive_buffers, local_gpu_slots)
 
     # ---- optimizers
-
-    @property
-    def lr_factor(self) -> float:
-        """Learning rate multiplier for the next update, which compensates for message delays."""
-        return self._compensation.lr_factor
 
     def _added_tensor_lr_factors(self) -> dict[int, float]:
         """Each group has its own masses and messages, and so its own compensation."""
@@ -110,7 +93,7 @@ class GoSGD(VectorGossip):
             if self._rule is not None:
                 self._rule.attach(optimizer)
             self._hooks.append(self._copier.overlap(optimizer))  # first hook: finish outgoing copies before merging
-            self._hooks.append(register_eager_pre_hook(optimizer, self._merge_before_update))
+            self._hooks.append(register_eager_pre_hook(optimizer, self._before_update))
             self._lr_scaling.end_search()
             self._lr_scaling.attach(optimizer)
 
@@ -118,7 +101,7 @@ class GoSGD(VectorGossip):
         """Let the device finish reading outgoing weights, so that code other than the optimizer may change them."""
         self._copier.wait_for_weight_copies()
 
-    def _merge_before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._consensus.raise_if_consensus_loaded("a step")
         # With several optimizers, changing the weights here could fall between another one's forward and backward pass.
         # Tracing also rules it out, because `gosgd replay` assumes that gradients are computed from the merged weights.
@@ -130,15 +113,16 @@ class GoSGD(VectorGossip):
                 self._copier.backend.wait_for_last_step()
             start_time = self.job.clock.now()
             with self.job.clock.recorder.during("exchange"):
-                self._push_policy.merge_before_update()
+                self.merge_before_update()
             if self._rate_tuner is not None:
                 self._rate_tuner.meter.add_exchange_time(self.job.clock.now() - start_time)
             for group in self._tensor_groups.groups:
-                group.restore_views()
-                group.exchange.merge_before_update()
+                group.merge_before_update()
 
     def step(self) -> None:
         self._lr_scaling.end_step()
+        if self._rule is not None:
+            self._rule.runner.end_step(self.steps)
         super().step()
         self._warn_if_lr_unscaled()
 
@@ -166,12 +150,12 @@ class GoSGD(VectorGossip):
     def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
         assert self._load_watch is not None
         if spans := [self.flat.spans[index] for index in sorted(loads) if loads[index]]:
-            self.load_filter.add(spans, self.steps)
+            self.payload.load_filter.add(spans, self.steps)
         if names := self._load_watch.take_added_loads():
             for group in self._tensor_groups.exchanges:
                 parts = zip(group.flat.tensors, group.flat.spans, strict=True)
                 if spans := [span for tensor, span in parts if tensor.name in names]:
-                    group.load_filter.add(spans, self.steps)
+                    group.payload.load_filter.add(spans, self.steps)
         if is_last:
             super()._adopt_loads(loads, is_last)
         return list(loads)
@@ -185,23 +169,6 @@ class GoSGD(VectorGossip):
             self._rule.prepare()
         return received_weights
 
-    def count_step(self) -> None:
-        if self._rule is not None:
-            self._rule.runner.end_step(self.steps)
-        super().count_step()
-
-    def _merge_weights(self, slot: Tensor, weight: float, staleness: int, message_id: MessageId) -> Event | None:
-        if self._rule is None or not self._rule.runner.overrides("merge") or not self._is_regular_push(message_id):
-            return super()._merge_weights(slot, weight, staleness, message_id)
-        load_message = partial(self._copier.merge, slot, weight, self.steps, overwrite=True)
-        return self._rule.prepare().merge(load_message, message_id.sender.rank, staleness, weight)
-
-    def _is_regular_push(self, message_id: MessageId) -> bool:
-        """Return whether a message is ordinary gossip, not sent for a join or exit, or returned undelivered."""
-        sender = message_id.sender
-        neither_is_leaving = self.status.state == State.ACTIVE and self.view.status(sender).state < State.LEAVING
-        return neither_is_leaving and sender != self.me
-
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | ({} if self._rule is None else {"rule": self._rule.state_dict()})
 
@@ -212,18 +179,12 @@ class GoSGD(VectorGossip):
 
     # ---- tensors created or unfrozen during training, which use separate exchanges
 
-    def _open_group(self, module: nn.Module, job: Job, announced: bool) -> GroupGossip:
-        options = self.options.model_dump() | {"rho": self._push_policy.rho, "local": None}
-        if self.options.has_rule:
-            options["rule"] = None
-        return GroupGossip(module, job=job, seed=self.seed, leader=self, announced=announced, **options)
-
     def _join_new_groups(self) -> None:
         if self.exchanges_further_tensors:
             self._tensor_groups.join_announced_groups()
 
-    def _groups_with_weights(self) -> list[GroupGossip]:
-        return [group for group in self._tensor_groups.exchanges if group.has_had_weights]
+    def _groups_with_weights(self) -> list[VectorGossip]:
+        return [group.exchange for group in self._tensor_groups.groups if not group.is_waiting]
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         """Record exchanges for `gosgd replay`. This disables averaging of tensors created or unfrozen later."""
@@ -238,7 +199,7 @@ class GoSGD(VectorGossip):
 
     def _answer(self) -> None:
         self._join_new_groups()
-        for group in self._tensor_groups.exchanges:
+        for group in self._tensor_groups.groups:
             group.answer()
         super()._answer()
 
@@ -285,7 +246,7 @@ class GoSGD(VectorGossip):
         self._join_new_groups()
         is_last = self._leave_and_share_final_model(super()._leave, timeout_s)
         for group in self._tensor_groups.exchanges:
-            group.leave_after_main_exchange(is_last, timeout_s)
+            group.leave_after_leader(is_last, timeout_s)
         if is_last:
             self._tensor_groups.check_all_bound()
         return is_last

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from gosgd.gossip.communication.membership.mailboxes import MailboxReader, MailboxWriter
 from gosgd.gossip.communication.queue.message import MessageId
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.runtime.load_count import LoadCount
 
 _MAX_UNMATCHED_LOADS = 3
@@ -19,8 +20,10 @@ _MAX_UNMATCHED_LOADS = 3
 class LoadFilter:
     """Tags outgoing messages, and says which parts of an incoming one must not be merged."""
 
-    def __init__(self, queue: MessageQueue, warn: Callable[[str], None]) -> None:
-        self._queue, self._warn = queue, warn
+    def __init__(self, transport: Transport, warn: Callable[[str], None]) -> None:
+        self._transport, self._warn = transport, warn
+        self._layout = transport.mailbox_layout
+        self._writer = MailboxWriter(transport.words, self._layout)
         self.count = LoadCount(warn)
         self._newest_loads: dict[tuple[int, int], int] = {}  # the number of the load, by part of the flat vector
         self._unmatched_since: dict[int, int] = {}  # by rank: the number of loads at its first unmatched message
@@ -30,12 +33,12 @@ class LoadFilter:
         self._newest_loads |= {(span.start, span.stop): self.count.tag.number for span in spans}
 
     def tag(self, message: MessageId) -> None:
-        self._queue.set_load_tag(message, self.count.tag)
+        self._writer.set_load_tag(message.receiver.rank, message.block, self.count.tag)
 
     def parts_to_keep(self, message: MessageId, step: int) -> list[slice]:
         """Return the parts of the flat vector that the merge of this message must leave as they are."""
-        transport, sender = self._queue.transport, message.sender
-        tag = self._queue.load_tag(message)
+        transport, sender = self._transport, message.sender
+        tag = MailboxReader(transport.open(sender), self._layout).load_tag(message.receiver.rank, message.block)
         if transport.status.is_missing_block(message.block):
             self.count.tag, self._newest_loads = tag, {(tag.start, tag.stop): tag.number}
         self.count.observe(tag, step)

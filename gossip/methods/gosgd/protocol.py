@@ -5,44 +5,31 @@ shared memory. The receiver merges directly from that buffer and acknowledges wi
 Each shared word has a single writer and a single store transfers push-sum weight (mass), so a crash between any two
 instructions neither loses nor duplicates mass.
 
-Large models are exchanged in blocks. A message carries one block of the weights, and each block has its own mass. There
-is at most one unread message per sender, receiver and block.
+A message carries one block of the weights, and there is at most one unread message per sender, receiver and block. The
+queue records the mass of each message in shared memory, but the worker's own mass belongs to algorithm.py.
 
 On a GPU, the announcement is deferred until the copy completes, and the acknowledgement until the merge completes (see
-completion_queue.py). `mass` changes as soon as the operation is enqueued, before peers can see the change.
+completion_queue.py). The worker's mass changes as soon as the operation is enqueued, before peers can see the change.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.mailboxes import (
-    Announcement,
-    LoadTag,
-    MailboxReader,
-    MailboxWriter,
-    MessageDetails,
-)
+from gosgd.gossip.communication.membership.mailboxes import Announcement, MailboxReader, MailboxWriter, MessageDetails
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.communication.membership.open_file_limit import limit_reached
+from gosgd.gossip.communication.membership.status import any_joining
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
-from gosgd.gossip.communication.queue.mass import LOW_MASS_THRESHOLD, MAX_MASS, mass_top_up, merge_weight
-from gosgd.gossip.communication.queue.message import (
-    Counters,
-    MergeCallback,
-    MessageId,
-    Peer,
-    PendingSend,
-    ReusableSends,
-    WriteCallback,
-)
+from gosgd.gossip.communication.queue.mass import MAX_MASS
+from gosgd.gossip.communication.queue.message import Batch, Counters, Message, MessageId, Payload, Peer, PendingSend
 from gosgd.gossip.communication.queue.peers import Peers
-from gosgd.gossip.communication.transports.base import Slot, SlotLostError, Transport
+from gosgd.gossip.communication.transports.base import SlotLostError, Transport
 from gosgd.gossip.communication.transports.vector_layout import is_compressed, with_block
 from gosgd.utils.errors import UserError
 
@@ -64,46 +51,32 @@ class _SlotRef(NamedTuple):
 class MessageQueue(Peers[Peer]):
     """One worker's endpoint of the message queues to and from all its peers.
 
+    `try_send` sends a message. `arrived` and `left_behind` yield those that this worker gets, and the caller must pass
+    each to `merge` before it takes the next.
+
     Args:
-        mass: this worker's push-sum weight as a fixed-point integer, summed over all blocks (slices) of the model.
-        write: copies this worker's weights into a message buffer. It receives None if a filled buffer is reused.
-        merge: averages a received message buffer into this worker's weights.
+        payload: writes and merges the weights.
         patience: stop sending to a peer that leaves a message unread for more than this many steps.
         slot_limit: maximum number of message buffers, unless all are held by busy peers; 0 means no limit.
         transit_steps: steps for which a message normally occupies its buffer, such as during an asynchronous GPU copy.
             More buffers are allocated only if a message is older than this.
-        approve: called after `write` completes. If it returns False, as for diverged weights, the send is cancelled.
 
     Attributes:
-        masses: this worker's push-sum weight for each block of the model.
         on_delivered: if set, gets the receiver, and the start and end of the transfer, of each acknowledged message.
         schedule: if set, returns the time at which a new message to a peer may leave, or None if it is not paced.
-        decoding_needs_weights: whether a compressed message can only be decoded with the receiver's own weights.
     """
 
     on_delivered: Callable[[Peer, float, float], None] | None = None
     schedule: Callable[[Peer], float | None] | None = None
-    decoding_needs_weights = False
 
     def __init__(
-        self,
-        transport: Transport,
-        mass: int,
-        write: WriteCallback,
-        merge: MergeCallback,
-        patience: int = 50,
-        slot_limit: int = 0,
-        transit_steps: int = 0,
-        approve: Callable[[MessageId], bool] | None = None,
+        self, transport: Transport, payload: Payload, patience: int = 50, slot_limit: int = 0, transit_steps: int = 0
     ) -> None:
         super().__init__(transport, Peer)
-        self.mass = mass
-        self.write = write
-        self.merge = merge
+        self.payload = payload
         self.patience = patience
         self.slot_limit = slot_limit
         self.transit_steps = transit_steps
-        self.approve = approve
         self.counters = Counters()
         self._catch_up_until = 0  # until this step, blocks that waited for a busy peer may leave in a burst
         num_blocks = transport.blocks
@@ -121,25 +94,16 @@ class MessageQueue(Peers[Peer]):
         self._sent_mass = [0] * self._mailboxes.total
         self._received_mass = [0] * self._mailboxes.total
         self._received_counts = [0] * self._mailboxes.total
-        mass_per_block, remainder = divmod(self.mass, num_blocks)
-        self.masses = [mass_per_block + 1 if block < remainder else mass_per_block for block in range(num_blocks)]
-        self.status.set_held_mass(self.masses[0])
+        self._held_mass = 0
+        self._cancelled: list[Message] = []
 
-    def _add_mass(self, block: int, mass_units: int) -> None:
-        self.masses[block] += mass_units
-        self.mass += mass_units
-        self.status.set_held_mass(self.masses[0])
+    def report_masses(self, masses: list[int]) -> None:
+        """Note this worker's mass for each block. The peers see the first, and no message may overflow the sum."""
+        self.status.set_held_mass(masses[0])
+        self._held_mass = sum(masses)
 
     def _mailbox_reader(self, worker_id: WorkerId) -> MailboxReader:
         return MailboxReader(self.transport.open(worker_id), self._mailboxes)
-
-    def set_load_tag(self, message_id: MessageId, tag: LoadTag) -> None:
-        """Call this from `write`. The tag is stored beside the message, and has no effect on its delivery."""
-        self._writer.set_load_tag(message_id.receiver.rank, message_id.block, tag)
-
-    def load_tag(self, message_id: MessageId) -> LoadTag:
-        """Call this from `merge`."""
-        return self._mailbox_reader(message_id.sender).load_tag(message_id.receiver.rank, message_id.block)
 
     # ---- peers
 
@@ -151,6 +115,13 @@ class MessageQueue(Peers[Peer]):
             if peer.status.state == _ACTIVE
             and (not peer.pending or all(step - message.step <= self.patience for message in peer.pending.values()))
         ]
+
+    def joining_peers(self) -> list[Peer]:
+        """Return the peers that are waiting for weights, and may get them from this worker."""
+        if not any_joining(self.peer_statuses):
+            return []
+        joining = [peer for peer in self.reachable() if peer.state() == State.JOINING]
+        return [peer for peer in joining if self.joining.may_send_first_weights(peer.member)]
 
     def _is_busy(self, peer: Peer, step: int) -> bool:
         """Return whether a peer takes much longer than usual to read a message, for example during an evaluation.
@@ -191,28 +162,19 @@ class MessageQueue(Peers[Peer]):
 
     # ---- sending
 
-    def push(
-        self,
-        peer: Peer,
-        shares: int,
-        step: int,
-        block: int = 0,
-        copies: ReusableSends | None = None,
-        exact: bool = False,
-    ) -> bool:
-        """Send one block of the model weights, together with `shares` integer units of push-sum weight (mass).
+    def try_send(self, peer: Peer, mass: int, step: int, block: int, batch: Batch | None, exact: bool) -> bool:
+        """Send one block of the weights together with `mass`.
 
         Args:
-            copies: messages sent since the weights last changed, whose buffers can be reused. Updated in place.
+            batch: the messages whose buffers can be reused. It is updated in place.
             exact: disables compression, as does a peer that is joining or has asked for this block exactly.
 
         Returns:
-            False if nothing was sent: `shares` is 0, the peer is busy or has not read the previous message, no buffer
-            that the peer can read is free, or the weights failed the divergence check (`approve`).
+            False if nothing was sent: the peer is busy or has not read the previous message, no buffer that the peer
+            can read is free, or the payload was not approved. On a GPU, the last is known only later, and the mass
+            then comes back as a message.
         """
-        if shares <= 0:
-            return False
-        if not copies:  # once is enough for all the messages of a step
+        if not batch:  # once is enough for all the messages of a step
             for other in self.reachable():
                 if other.pending:
                     self._free_acknowledged_slots(other)
@@ -222,33 +184,32 @@ class MessageQueue(Peers[Peer]):
         if block in peer.pending or self._is_busy(peer, step):
             self.counters.skipped_unread += counter_increment
             return False
-        if copies is None:
-            copies = {}
-        slot_ref = self._find_slot(peer, step, block, copies, exact)
+        if batch is None:
+            batch = {}
+        slot_ref = self._find_slot(peer, step, block, batch, exact)
         if slot_ref is None:
             self.counters.skipped_no_slot += counter_increment
             return False
-        assert shares <= self.masses[block]
         mailbox = self._mailboxes.of(peer.member.rank, block)
         self._sequence_numbers[mailbox] += 1
         message_id = MessageId(self.transport.me, peer.member, self._sequence_numbers[mailbox], block)
         slot = None if slot_ref.holds_weights else self.transport.slot(self.transport.me, slot_ref.slot_descriptor)
-        event = self.write(slot, message_id)
-        message = PendingSend(message_id, slot_ref.slot, slot_ref.slot_descriptor, shares, step)
+        event = self.payload.write(slot, message_id)
+        message = PendingSend(message_id, slot_ref.slot, slot_ref.slot_descriptor, mass, step)
         peer.pending[block] = message
-        copies[block] = message
-        self._add_mass(block, -shares)
-        peer.net_sent += shares
+        batch[block] = message
+        peer.net_sent += mass
         self.counters.sent += counter_increment
         self._completions.add(event, partial(self._announce, peer, message))
-        return block in peer.pending
+        if block not in peer.pending:  # cancelled at once, so the caller simply keeps the mass
+            self._cancelled.pop()
+            return False
+        return True
 
-    def _find_slot(
-        self, peer: Peer, step: int, block: int, reusable_sends: ReusableSends, exact: bool
-    ) -> _SlotRef | None:
+    def _find_slot(self, peer: Peer, step: int, block: int, batch: Batch, exact: bool) -> _SlotRef | None:
         """Find a buffer for a message. If all are occupied, return None and possibly allocate another for later."""
         exact = exact or peer.state() == State.JOINING or peer.status.wants_exact(block)
-        earlier_send = reusable_sends.get(block)
+        earlier_send = batch.get(block)
         if (
             earlier_send is not None
             and self._use_same_memory(earlier_send.id.receiver, peer.member)
@@ -256,7 +217,7 @@ class MessageQueue(Peers[Peer]):
         ):
             return _SlotRef(earlier_send.slot, earlier_send.slot_descriptor, holds_weights=True)
         unread_messages = [message for other in self.peers if other.pending for message in other.pending.values()]
-        occupied_slots = {message.slot for message in [*unread_messages, *reusable_sends.values()]}
+        occupied_slots = {message.slot for message in [*unread_messages, *batch.values()]}
         slot = next((slot for slot in self.transport.slots_for(peer.member) if slot not in occupied_slots), None)
         if slot is None:
             if self._may_add_slot(peer, unread_messages, step):
@@ -299,11 +260,11 @@ class MessageQueue(Peers[Peer]):
     def _announce(self, peer: Peer, message: PendingSend) -> None:
         _, receiver, sequence, block = message.id
         mailbox = self._mailboxes.of(receiver.rank, block)
-        if self.approve is not None and not self.approve(message.id):
+        if not self.payload.approve(message.id):
             # The weights have diverged, so undo the send. This is safe because the peer has not been notified yet.
             del peer.pending[block]
             self._sequence_numbers[mailbox] -= 1
-            self._add_mass(block, message.shares)
+            self._cancelled.append(Message(message.id, message.shares, message.step, slot=None, is_own=True))
             peer.net_sent -= message.shares
             if block == 0:
                 self.counters.sent -= 1
@@ -328,20 +289,15 @@ class MessageQueue(Peers[Peer]):
         """Return a unique name for one sender-to-receiver channel, by which the simulated clock tracks messages."""
         return f"{self.transport.directory.path.name} {sender.rank} {receiver.rank} {block}"
 
-    def wait_for_simultaneous_merges(self) -> None:
-        """In simulated time, let the peers whose steps end at the same instant merge before this worker pushes.
-
-        Lower ranks run first, and would otherwise find their previous messages unread, and skip pushes.
-        """
+    def is_read_at_this_instant(self) -> bool:
+        """In simulated time, return whether a peer whose step ends right now has yet to read a message from here."""
         clock, me = self.transport.clock, self.transport.me
-        if clock.simulated and any(
+        return clock.simulated and any(
             clock.is_due(peer.member) and not clock.in_flight(self._mailbox_key(me, peer.member, block))
             for peer in self.peers
             for block, message in peer.pending.items()
             if not peer.mailboxes.has_acknowledged(me, block, message.id.sequence)
-        ):
-            self.poll()  # those peers may in turn push to this worker
-            clock.yield_turn()
+        )
 
     def _free_acknowledged_slots(self, peer: Peer, has_exited: bool = False) -> None:
         clock, me = self.transport.clock, self.transport.me
@@ -353,7 +309,7 @@ class MessageQueue(Peers[Peer]):
             if peer.mailboxes.has_acknowledged(me, block, message.id.sequence):
                 del peer.pending[block]
                 read_messages.append(message)
-                clock.recorder.confirm((self, message.id))
+                clock.recorder.confirm((self.transport, message.id))
                 if self.on_delivered is not None and message.announced_at is not None:
                     self.on_delivered(peer, message.announced_at, self._transfer_end(peer, block))
         if read_messages:
@@ -367,46 +323,35 @@ class MessageQueue(Peers[Peer]):
 
     # ---- receiving
 
-    def poll(self) -> int:
-        """Average received weights into the model, and free read send buffers. Return the number of messages merged."""
+    def arrived(self) -> Iterator[Message]:
+        """Yield the new messages from all peers, and free the send buffers that they have read."""
+        transport, clock = self.transport, self.transport.clock
         self._completions.run_completed()
-        num_merged = 0
+        while self._cancelled:
+            yield self._cancelled.pop()
         for peer in self.peers:
-            # Fast path: usually nothing has arrived, so compare the raw message headers without decoding them.
             for block, inbox_index in self._inbox_indices:
-                if (peer.pending or peer.words[inbox_index] != peer.seen[block]) and self.transport.readable(
-                    peer.member
-                ):
-                    num_merged += self._receive_arrived(peer)
-                    self._free_acknowledged_slots(peer)
-                    break
-        return num_merged
+                # Usually nothing has arrived, so compare the raw announcement without decoding it.
+                if peer.words[inbox_index] == peer.seen[block] or not transport.readable(peer.member):
+                    continue
+                if clock.simulated and clock.in_flight(self._mailbox_key(peer.member, transport.me, block)):
+                    continue
+                if (message := self._open(peer, block)) is not None:
+                    yield message
+            if peer.pending and transport.readable(peer.member):
+                self._free_acknowledged_slots(peer)
 
-    def _receive_arrived(self, peer: Peer) -> int:
-        transport = self.transport
-        if not transport.clock.simulated:
-            return self._receive_all(peer)
-        return sum(
-            self._receive(peer, block)
-            for block, inbox_index in self._inbox_indices
-            if peer.words[inbox_index] != peer.seen[block]
-            and not transport.clock.in_flight(self._mailbox_key(peer.member, transport.me, block))
-        )
-
-    def _receive_all(self, peer: Peer) -> int:
-        return sum([self._receive(peer, block) for block in range(self.transport.blocks)])
-
-    def _receive(self, peer: Peer, block: int) -> int:
-        """Average a peer's new message, if any, into one block of the weights. Return the number merged (0 or 1)."""
+    def _open(self, peer: Peer, block: int) -> Message | None:
+        """Return a peer's new message for one block, if there is a valid one."""
         me = self.transport.me
         _, inbox_index = self._inbox_indices[block]
         raw_announcement = peer.words[inbox_index]
         if raw_announcement == peer.seen[block] or not peer.valid:
-            return 0
+            return None
         peer.seen[block] = raw_announcement
         announcement = Announcement.decode(raw_announcement)
         if announcement.is_reclaimed or announcement.generation != me.generation:
-            return 0
+            return None
         self._fence()
         header = peer.mailboxes.details(me.rank, block, announcement.sequence)
         slot = None
@@ -419,7 +364,7 @@ class MessageQueue(Peers[Peer]):
                 peer.slot_lost = True
                 peer.seen[block] = 0
                 self._exclude_peer(peer, error)
-                return 0
+                return None
             _log.warning(
                 "worker %d: died before its last message was read, so the weights in that message are lost: %s",
                 peer.member.rank,
@@ -429,34 +374,29 @@ class MessageQueue(Peers[Peer]):
             if limit_reached(error):
                 raise
             self._exclude_peer(peer, error)
-            return 0
-        self._accept(MessageId(peer.member, me, announcement.sequence, block), header, slot)
-        peer.net_sent -= header.shares
-        return 1
-
-    def _accept(self, message_id: MessageId, header: MessageDetails, slot: Slot | None) -> None:
-        """Merge and acknowledge a message. If its data died with the sender (no `slot`), take only push-sum weight."""
-        block = message_id.block
-        needs_weights = self.decoding_needs_weights and is_compressed(header.slot_descriptor)
+            return None
+        needs_weights = self.payload.needs_own_weights and is_compressed(header.slot_descriptor)
         if needs_weights and self.status.is_missing_block(block):
             slot = None  # it was sent before this worker diverged, and cannot be decoded with diverged weights
-        is_bootstrap = slot is not None and self.status.is_missing_block(block)
-        event = None
-        if slot is not None:
-            weight = 1.0 if is_bootstrap else merge_weight(self.masses[block], header.shares)
-            event = self.merge(slot, weight, header.step, message_id)
-        self._add_mass(block, header.shares)
-        if block == 0:
-            self.counters.received += 1
-        self._completions.add(event, partial(self._acknowledge, message_id, header.shares))
-        if is_bootstrap:
-            self.status.receive_block(block)
+        peer.net_sent -= header.shares
+        return Message(MessageId(peer.member, me, announcement.sequence, block), header.shares, header.step, slot)
+
+    def merge(self, message: Message, weight: float) -> None:
+        """Average a message into the weights with this coefficient, and then release its buffer."""
+        event = None if message.slot is None else self.payload.merge(message.slot, weight, message.step, message.id)
+        counter_increment = 1 if message.id.block == 0 else 0
+        if not message.is_own:
+            self.counters.received += counter_increment
+            self._completions.add(event, partial(self._acknowledge, message))
+        elif message.slot is not None:  # a cancelled message was never announced
+            self.counters.returned += counter_increment
+            self._completions.add(event, partial(self._retract_announcement, message))
 
     def _validate_header(self, header: MessageDetails) -> None:
-        max_mass = MAX_MASS - self.mass
+        max_mass = MAX_MASS - self._held_mass
         if not 0 < header.shares <= max_mass:
             raise UserError(
-                f"got a message with {header.shares:,} shares of push-sum weight while holding {self.mass:,},"
+                f"got a message with {header.shares:,} shares of push-sum weight while holding {self._held_mass:,},"
                 f" expected 1 to {max_mass:,}"
             )
         if header.step > _MAX_STEP:
@@ -468,10 +408,10 @@ class MessageQueue(Peers[Peer]):
             "worker %d: left out of the exchange, because its message header is invalid: %s", peer.member.rank, error
         )
 
-    def _acknowledge(self, message_id: MessageId, mass_units: int) -> None:
-        sender, _, sequence, block = message_id
+    def _acknowledge(self, message: Message) -> None:
+        sender, _, sequence, block = message.id
         mailbox = self._mailboxes.of(sender.rank, block)
-        self._received_mass[mailbox] += mass_units
+        self._received_mass[mailbox] += message.mass
         self._received_counts[mailbox] += 1
         self._writer.acknowledge(sender, block, sequence, self._received_mass[mailbox], self._received_counts[mailbox])
 
@@ -479,60 +419,47 @@ class MessageQueue(Peers[Peer]):
         """Wait for all GPU copies and merges, then notify the peers of the sent and merged messages."""
         self._completions.finish()
 
-    def mint(self) -> None:
-        """Add push-sum weight where it is nearly zero. The total may change, because merges use only ratios."""
-        for block, mass in enumerate(self.masses):
-            if mass < LOW_MASS_THRESHOLD:
-                mass_units = mass_top_up(peer.status.held_mass for peer in self.peers)
-                self.status.add_minted_mass(mass_units)
-                self._add_mass(block, mass_units)
-
     # ---- peers that have exited or failed
 
-    def remove_dead(self) -> list[WorkerId]:
-        """Remove peers that have left or are known to have failed, and return their IDs.
+    def left_behind(self) -> Iterator[Message]:
+        """Remove the peers that have left or are known to have failed, and yield the messages that would be lost.
 
-        Their last messages are merged first. Messages that they never read are merged back into this worker's model, so
-        that no push-sum weight is lost. Removing a peer waits for the GPU, but never for another worker.
+        These are their last messages to this worker, and this worker's messages that they never read. Removing a peer
+        waits for the GPU, but never for another worker.
         """
-        exited_peers = [peer for peer in self.peers if self._gone(peer)]
-        if exited_peers:
+        if exited_peers := [peer for peer in self.peers if self._gone(peer)]:
             self.finish()
+            while self._cancelled:
+                yield self._cancelled.pop()
             for peer in exited_peers:
-                self._remove_peer(peer)
+                yield from self._remove_peer(peer)
             self.finish()
         self._workers_to_clean_up = [
             worker_id for worker_id in self._workers_to_clean_up if not self._free_worker_slots(worker_id)
         ]
-        return [peer.member for peer in exited_peers]
 
-    def _remove_peer(self, peer: Peer) -> None:
+    def _remove_peer(self, peer: Peer) -> Iterator[Message]:
+        transport = self.transport
         if peer.slot_lost:
             peer.valid = True
-        self._receive_all(peer)
+        for block in range(transport.blocks):
+            if (message := self._open(peer, block)) is not None:
+                yield message
         # Ask whether all acknowledgements have arrived before reading them, or a late one could be missed.
-        acks_known = self.transport.acknowledgements_known(peer.member)
+        acks_known = transport.acknowledgements_known(peer.member)
         self._free_acknowledged_slots(peer, has_exited=True)
-        for message in peer.pending.values():
+        for unread in peer.pending.values():
             if acks_known:
-                self._reclaim_message(message)
+                slot = transport.slot(transport.me, unread.slot_descriptor)
+                yield Message(unread.id, unread.shares, unread.step, slot, is_own=True)
             else:
-                self._mark_lost(message)
+                self._mark_lost(unread)
         self._set_peers([other for other in self.peers if other is not peer])
         self._workers_to_clean_up.append(peer.member)
 
-    def _reclaim_message(self, message: PendingSend) -> None:
-        block = message.id.block
-        slot = self.transport.slot(self.transport.me, message.slot_descriptor)
-        event = self.merge(slot, merge_weight(self.masses[block], message.shares), message.step, message.id)
-        self._add_mass(block, message.shares)
-        if block == 0:
-            self.counters.returned += 1
-        self._completions.add(event, partial(self._retract_announcement, message))
-
-    def _retract_announcement(self, message: PendingSend) -> None:
+    def _retract_announcement(self, message: Message) -> None:
         _, receiver, sequence, block = message.id
-        self._sent_mass[self._mailboxes.of(receiver.rank, block)] -= message.shares
+        self._sent_mass[self._mailboxes.of(receiver.rank, block)] -= message.mass
         self._writer.mark_reclaimed(receiver, block, sequence)
 
     def _mark_lost(self, message: PendingSend) -> None:

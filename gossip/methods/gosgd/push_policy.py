@@ -5,17 +5,28 @@ from __future__ import annotations
 import math
 import random
 from abc import ABC, abstractmethod
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass
 from operator import itemgetter
 
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
-from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.status import WorkerStatus, total_steps_and_mass
-from gosgd.gossip.communication.queue.mass import TOTAL_MASS, split_mass
-from gosgd.gossip.communication.queue.message import Peer, ReusableSends
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
+from gosgd.gossip.communication.queue.message import Message, Peer
 from gosgd.gossip.methods.gosgd.adaptive_peers import AdaptiveRule, PeerState
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
 from gosgd.gossip.methods.gosgd.peer_selection import Chooser, exponential
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+
+
+@dataclass(slots=True)
+class Push:
+    """A policy's request to send a block with 1 / `parts` of its mass. The caller then sets `was_sent`."""
+
+    peer: Peer
+    block: int = 0
+    parts: int = 2
+    was_sent: bool = False
 
 
 def max_pushes_per_step(rho: float, choose: Chooser, others: int) -> int:
@@ -81,12 +92,10 @@ class PushPolicy(ABC):
         rho: average pushes per local step; may be changed at any time. Above 1, a step pushes to several peers.
 
     Attributes:
-        mass_factor: multiplier, at most 1, for the push-sum weight of every outgoing message.
         separates_hosts: whether the policy can push within this host at a rate of its own, `intra_host_rho`.
         intra_host_rho: that rate, which is part of `rho`. Only `rho: auto` sets it.
     """
 
-    mass_factor = 1.0
     separates_hosts = False
     intra_host_rho = 0.0
     _pacer: LinkPacer | None = None
@@ -96,34 +105,27 @@ class PushPolicy(ABC):
         self._queue = queue
         self._generator = generator
         self._byte_budget = budget
-        self._unsent_blocks: list[tuple[Peer, int, int]] = []
+        self._unsent_blocks: list[Push] = []
 
-    def step(self, step: int) -> None:
-        """Send all that is due after a local step."""
-        self._queue.wait_for_simultaneous_merges()
-        self.push_next(step)
-        self.after_step(step)
+    def count_step(self) -> None:  # noqa: B027 (most policies do not depend on it)
+        """Hook called after a local step, before the peers can see its pushes."""
 
     @abstractmethod
-    def after_step(self, step: int) -> None:
-        """Send this worker's weights to zero or more peers, as the policy decides for this step."""
+    def due(self, step: int) -> Iterator[Push]:
+        """Yield the pushes that follow a local step."""
 
-    def while_paused(self, step: int) -> None:
-        """Pass on the mass that arrives while this worker takes no steps, since it gets no updates here."""
+    def due_while_idle(self, step: int) -> Iterator[Push]:
+        """Yield pushes that pass on the mass that arrives while this worker takes no steps."""
         queue = self._queue
         # Estimate the total push-sum weight, which is below `TOTAL_MASS` after failures. Add a third for in-flight
         # messages, which would otherwise lower the average and trigger needless pushes.
-        held_masses = [queue.masses[0], *(peer.status.held_mass for peer in queue.reachable())]
+        held_masses = [queue.status.held_mass, *(peer.status.held_mass for peer in queue.reachable())]
         total_mass = min(TOTAL_MASS // queue.transport.blocks, 4 * sum(held_masses) // 3)
         mean_mass = total_mass // len(held_masses) + 1  # round up, so that an even split never counts as excess
         peers = [peer for peer in self.receivers(step) if not peer.status.finished]
-        reusable_sends: ReusableSends = {}
         for peer in self._generator.sample(peers, len(peers)):
-            if queue.masses[0] > mean_mass:  # check the first weight block, since the rest are sent later
-                self.push(peer, step, copies=reusable_sends)
-
-    def share_bandwidth_with(self, other: PushPolicy) -> None:
-        self._byte_budget.share_with(other._byte_budget)
+            if queue.status.held_mass > mean_mass:  # this is the first block's, since the rest are sent later
+                yield from self._begin_push(peer, step)
 
     def set_pacer(self, pacer: LinkPacer | None) -> None:
         self._pacer = pacer
@@ -135,56 +137,41 @@ class PushPolicy(ABC):
         peers = self._queue.available(step)
         return peers if self._pacer is None else self._pacer.allowed(peers)
 
-    def merge_before_update(self) -> None:
-        """Average the weights received since the last step into the model, just before the optimizer step."""
-        self._queue.poll()
+    def before_early_merge(self) -> None:  # noqa: B027
+        """Hook called before messages are merged in the middle of a step, just before the optimizer's update."""
 
-    def merged(self, weight: float, sender: WorkerId) -> None:  # noqa: B027 (most policies do not depend on it)
+    def merged(self, message: Message, weight: float) -> None:  # noqa: B027
         """Hook called after a message was merged with the given interpolation weight."""
 
-    def push(self, peer: Peer, step: int, parts: int = 2, copies: ReusableSends | None = None) -> bool:
-        """Send the model with 1 / `parts` of this worker's push-sum weight, if the bandwidth limit allows.
-
-        A large model is sent in blocks: the first now, and the rest by `push_next`. `copies` lists send buffers that
-        already hold the current weights and can be reused.
-
-        Returns:
-            False if the send was skipped, in which case no later blocks are sent either.
-        """
-        queue = self._queue
+    def _begin_push(self, peer: Peer, step: int, parts: int = 2) -> Generator[Push, None, bool]:
+        """Yield the first block if the bandwidth limit allows. Return whether it was sent, so that the rest follow."""
         if self._byte_budget.messages(step=step) < 1:
-            queue.counters.skipped_bandwidth += 1
+            self._queue.counters.skipped_bandwidth += 1
             return False
-        was_sent = queue.push(peer, self._mass_to_send(0, parts), step, copies=copies)
-        if was_sent:
+        push = Push(peer, 0, parts)
+        yield push
+        if push.was_sent:
+            blocks = self._queue.transport.blocks
             self._byte_budget.spend()
             if self._pacer is not None:
-                self._pacer.sent(peer, queue.transport.blocks)
-            self._send_later(peer, 1, parts)
-        return was_sent
+                self._pacer.sent(peer, blocks)
+            if blocks > 1:
+                self._unsent_blocks.append(Push(peer, 1, parts))
+        return push.was_sent
 
-    def _mass_to_send(self, block: int, mass_divisor: int) -> int:
-        _, mass_units = split_mass(self._queue.masses[block], mass_divisor)
-        return mass_units if self.mass_factor == 1.0 else int(mass_units * self.mass_factor)
-
-    def _send_later(self, peer: Peer, block: int, mass_divisor: int) -> None:
-        if block < self._queue.transport.blocks:
-            self._unsent_blocks.append((peer, block, mass_divisor))
-
-    def push_next(self, step: int) -> None:
-        """Continue every partly sent model with its next block of weights. Large models are sent one block per step."""
+    def remaining_blocks(self, step: int) -> Iterator[Push]:
+        """Yield the next block of every partly sent model. Without streaming, a model is sent one block per step."""
         if not self._unsent_blocks:
             return
-        queue = self._queue
-        available_peers = queue.available(step)
-        unsent_blocks, self._unsent_blocks = self._unsent_blocks, []
-        reusable_sends: ReusableSends = {}
-        for peer, block, mass_divisor in unsent_blocks:
-            if peer in available_peers:
-                was_sent = queue.push(peer, self._mass_to_send(block, mass_divisor), step, block, reusable_sends)
-                if was_sent and self._pacer is not None:
-                    self._pacer.sent(peer, blocks=0)  # the first block has reserved the connection
-                self._send_later(peer, block + 1, mass_divisor)
+        available_peers = self._queue.available(step)
+        pushes, self._unsent_blocks = self._unsent_blocks, []
+        for push in pushes:
+            if push.peer in available_peers:
+                yield push
+                if push.was_sent and self._pacer is not None:
+                    self._pacer.sent(push.peer, blocks=0)  # the first block has reserved the connection
+                if push.block + 1 < self._queue.transport.blocks:
+                    self._unsent_blocks.append(Push(push.peer, push.block + 1, push.parts))
 
 
 class RandomPushes(PushPolicy):
@@ -197,14 +184,14 @@ class RandomPushes(PushPolicy):
         self._choose_peer = choose
         self._num_selections = 0
 
-    def after_step(self, step: int) -> None:
+    def due(self, step: int) -> Iterator[Push]:
         count = int(self.rho)
         if self._generator.random() < self.rho % 1:
             count += 1
         if count:
-            self._push_to_peers(step, count)
+            yield from self._push_to_peers(step, count)
 
-    def _push_to_peers(self, step: int, count: int) -> int:
+    def _push_to_peers(self, step: int, count: int) -> Generator[Push, None, int]:
         """Push to `count` peers, sharing the push-sum weight evenly with them. Return the number of messages sent."""
         peers = {peer.member.rank: peer for peer in self.receivers(step)}
         if count > 1:  # count only sends that can succeed, because the push-sum weight is divided by that count
@@ -215,15 +202,14 @@ class RandomPushes(PushPolicy):
             count = int(min(num_ready, max(1, self._byte_budget.messages(step=step))))
             counters.skipped_unread += num_requested - num_ready
             counters.skipped_bandwidth += num_ready - count
-        reusable_sends: ReusableSends = {}
         num_sent = 0
-        for mass_divisor in range(min(count, len(peers)) + 1, 1, -1):
+        for parts in range(min(count, len(peers)) + 1, 1, -1):
             rank = self._choose_peer(
                 sorted(peers), self._queue.transport.me.rank, self._num_selections, self._generator
             )
             self._num_selections += 1  # even if the push is skipped, so that a busy peer is not chosen forever
             if rank is not None:
-                num_sent += self.push(peers.pop(rank), step, mass_divisor, reusable_sends)
+                num_sent += yield from self._begin_push(peers.pop(rank), step, parts)
         return num_sent
 
 
@@ -241,15 +227,14 @@ class ProportionalPushes(RandomPushes):
         self._push_credit = generator.random()
         self._credited_steps = 0
 
-    def merge_before_update(self) -> None:
+    def before_early_merge(self) -> None:
         self._accrue_credit(pending_steps=1)
-        super().merge_before_update()
 
-    def after_step(self, step: int) -> None:
+    def due(self, step: int) -> Iterator[Push]:
         self._accrue_credit()
         if self._push_credit >= 1:
             max_count = max_pushes_per_step(self.rho, self._choose_peer, len(self._queue.peers))
-            num_sent = self._push_to_peers(step, min(int(self._push_credit), max_count))
+            num_sent = yield from self._push_to_peers(step, min(int(self._push_credit), max_count))
             # Cap the unused message allowance, so that skipped sends do not cause a burst later.
             self._push_credit = min(self._push_credit - num_sent, max(1.0, self.rho))
 
@@ -262,7 +247,7 @@ class ProportionalPushes(RandomPushes):
         queue = self._queue
         peers = queue.reachable_statuses()
         total_steps, total_mass = total_steps_and_mass(peers)
-        local_mass = queue.masses[0]
+        local_mass = queue.status.held_mass
         total_steps += queue.status.process_steps + pending_steps
         total_mass += local_mass
         # Clamp at 0, since the total drops when a peer leaves. On the first call, count only one step per worker.
@@ -278,11 +263,11 @@ class AdaptivePushes(PushPolicy):
         super().__init__(queue, rho, generator, budget)
         self._rule = AdaptiveRule(rho, generator)
 
-    def after_step(self, step: int) -> None:
+    def due(self, step: int) -> Iterator[Push]:
         queue, rule = self._queue, self._rule
         rule.rho = self.rho
         has_credit = rule.step()
-        _, mass_units = split_mass(queue.masses[0])
+        mass_units = queue.status.held_mass // 2
         self._publish_drift()
         if not has_credit or not mass_units:
             return
@@ -292,14 +277,15 @@ class AdaptivePushes(PushPolicy):
             if not rule.should_send(reduction):
                 return
             if not queue.has_unread(peer):  # a peer with an unread message would benefit little from another
-                if self.push(peer, step):
+                if (yield from self._begin_push(peer, step)):
                     rule.sent(reduction)
                 return
 
-    def merged(self, weight: float, sender: WorkerId) -> None:
+    def merged(self, message: Message, weight: float) -> None:
         """Update this worker's estimated squared distance from the mean weights, and share it with the peers."""
-        self._rule.merged(weight, self._queue.transport.status_of(sender).drift)
-        self._publish_drift()
+        if message.id.block == 0 and message.slot is not None:
+            self._rule.merged(weight, self._queue.transport.status_of(message.id.sender).drift)
+            self._publish_drift()
 
     def _publish_drift(self) -> None:
         self._queue.status.set_drift(self._rule.drift)

@@ -7,17 +7,17 @@ leaves, and is only d / N steps old on arrival.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
 from operator import attrgetter
 from statistics import fmean
 
 from gosgd.gossip.communication.membership.status import WorkerStatus
-from gosgd.gossip.communication.queue.message import Peer, ReusableSends
+from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.block_stream import BlockStream
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
 from gosgd.gossip.methods.gosgd.peer_selection import Chooser, exponential
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
-from gosgd.gossip.methods.gosgd.push_policy import ByteBudget, PushPolicy, max_pushes_per_step
+from gosgd.gossip.methods.gosgd.push_policy import ByteBudget, Push, PushPolicy, max_pushes_per_step
 
 
 class StreamingPushes(PushPolicy):
@@ -44,28 +44,24 @@ class StreamingPushes(PushPolicy):
             self._host_stream = BlockStream(self._blocks)
         super().set_pacer(pacer)
 
-    def after_step(self, step: int) -> None:
+    def count_step(self) -> None:
         self._queue.status.add_planned_pushes(self.rho - self.intra_host_rho, self.intra_host_rho)
-        self._queue.wait_for_simultaneous_merges()  # only now, or the peers would see a step without its planned pushes
-        self.while_paused(step)
 
-    step = after_step
-
-    def while_paused(self, step: int) -> None:
-        """Send the blocks that are due. The stream also moves on if only the peers take steps."""
+    def due(self, step: int) -> Iterator[Push]:
         peers = self._queue.reachable()
         if self._pacer is None:
             self._advance(self._job_stream, peers, attrgetter("process_steps"), 1.0, rate=min(self.rho, len(peers)))
         else:
             self._advance(self._job_stream, peers, attrgetter("planned_pushes"), self.rho - self.intra_host_rho)
-        reusable_sends: ReusableSends = {}
         if self._pacer is None or not self.separates_hosts:
-            self._send(self._job_stream, peers, step, reusable_sends)
+            yield from self._send(self._job_stream, peers, step)
             return
         local_peers, counterparts = self._split_by_host(peers, self._pacer)
         self._advance(self._host_stream, local_peers, attrgetter("planned_host_pushes"), self.intra_host_rho)
-        self._send(self._job_stream, counterparts, step, reusable_sends)
-        self._send(self._host_stream, local_peers, step, reusable_sends)
+        yield from self._send(self._job_stream, counterparts, step)
+        yield from self._send(self._host_stream, local_peers, step)
+
+    due_while_idle = due  # the stream also moves on if only the peers take steps
 
     def _split_by_host(self, peers: list[Peer], pacer: LinkPacer) -> tuple[list[Peer], list[Peer]]:
         """Return the local peers, and a share of the remote ones: on equal hosts, those with the same local rank."""
@@ -86,7 +82,7 @@ class StreamingPushes(PushPolicy):
         lead = self._queue.status.process_steps - fmean([status.process_steps for status in statuses])
         stream.advance(fmean([*map(counter, statuses)]), per_step, lead, rate, members=tuple(peers))
 
-    def _send(self, stream: BlockStream, peers: list[Peer], step: int, reusable_sends: ReusableSends) -> None:
+    def _send(self, stream: BlockStream, peers: list[Peer], step: int) -> Iterator[Push]:
         if not stream.due:
             return
         available = set(self._queue.available(step))
@@ -95,10 +91,10 @@ class StreamingPushes(PushPolicy):
         limit = max_pushes_per_step(self.rho, self._choose_peer, len(ranks))
         for block in [*stream.due]:
             chosen = stream.receivers(block, self._choose_peer, ranks, own_rank, limit, self._generator)
-            if not chosen or self._push_block(block, [by_rank[rank] for rank in chosen], step, reusable_sends):
+            if not chosen or (yield from self._push_block(block, [by_rank[rank] for rank in chosen], step)):
                 stream.mark_sent(block)
 
-    def _push_block(self, block: int, peers: list[Peer], step: int, reusable_sends: ReusableSends) -> bool:
+    def _push_block(self, block: int, peers: list[Peer], step: int) -> Generator[Push, None, bool]:
         """Share a block's mass evenly with those of `peers` that can receive it now. Return whether any could."""
         queue = self._queue
         if self._pacer is not None:
@@ -110,7 +106,9 @@ class StreamingPushes(PushPolicy):
             queue.counters.skipped_bandwidth += len(ready_peers) - count
         was_sent = False
         for index, peer in enumerate(ready_peers[:count]):
-            if queue.push(peer, self._mass_to_send(block, count + 1 - index), step, block, reusable_sends):
+            push = Push(peer, block, parts=count + 1 - index)
+            yield push
+            if push.was_sent:
                 self._byte_budget.spend(self._blocks)
                 if self._pacer is not None:
                     self._pacer.sent(peer)

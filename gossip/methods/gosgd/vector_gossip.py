@@ -1,33 +1,34 @@
-"""Push-sum gossip for one flat weight vector: sending it, averaging in received weights, and shutting down."""
+"""Runs algorithm.py on one flat vector: builds its queue and policy, and drives it from a worker's life cycle."""
 
 from __future__ import annotations
 
 import math
 import random
+import time
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import torch
-from torch import Event, Tensor
 
-from gosgd.gossip.communication.membership.member import State, StopReason, WorkerId
+from gosgd.gossip.communication.membership.member import JobPhase, State, StopReason, WorkerId
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.chain_average import ChainAverage
 from gosgd.gossip.communication.queue.copy_backends import TRANSIT_STEPS
-from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
-from gosgd.gossip.communication.queue.message import MessageId
+from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.communication.transports.cuda_ipc import get_cuda_ipc
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.base import log
-from gosgd.gossip.methods.gosgd import leaving, receiving, weight_request
+from gosgd.gossip.methods.gosgd.algorithm import PushSum
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, AutomaticRate, assumed_message_cost_s
 from gosgd.gossip.methods.gosgd.compensation import Compensation
-from gosgd.gossip.methods.gosgd.compression_monitors import create_monitor
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
 from gosgd.gossip.methods.gosgd.load_filter import LoadFilter
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.payload import WeightPayload
 from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.methods.gosgd.push_policy import (
@@ -38,28 +39,26 @@ from gosgd.gossip.methods.gosgd.push_policy import (
     RandomPushes,
 )
 from gosgd.gossip.methods.gosgd.streaming import StreamingPushes
+from gosgd.gossip.methods.gosgd.weight_request import WeightRequest
 from gosgd.gossip.methods.peer_exchange import PeerExchange
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
-from gosgd.gossip.runtime.trace import message_name
 from gosgd.gossip.runtime.traits.peers import GossipTraits
-from gosgd.gossip.weights.divergence import AsyncRms
 from gosgd.gossip.weights.sharded_replicas import Shard
 
 _SMALL_GPU_FRACTION = 0.01
 """Message buffers that take more of the GPU's memory are allocated only when it is known how much training needs."""
 _STEPS_TO_PEAK_MEMORY = 2
 """The first step creates the optimizer state, so the second is the first that has it beside the activations."""
-
-
-class _BlockCopy(NamedTuple):
-    """Describes a block of weights in a message buffer."""
-
-    magnitude: AsyncRms
-    nbytes: int
+_FORWARD_TIMEOUT_S = 3.0
 
 
 class VectorGossip(PeerExchange):
-    """Base class for push-sum gossip on one flat vector: the model's weights, or tensors added during training."""
+    """Push-sum gossip on one flat vector: the model's weights, or a group of tensors that are added during training.
+
+    Args:
+        leader: for such a group, the exchange of the model. The two share their steps, loads, optimizers and bandwidth.
+        mass: the initial mass, if it is not an equal share.
+    """
 
     Options = GoSGDConfig
     options: GoSGDConfig
@@ -75,45 +74,56 @@ class VectorGossip(PeerExchange):
             fingerprint ^= spec.wire_format.fingerprint
         return replace(spec, slots=slots, fingerprint=fingerprint)
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
+    def _open_transport(self) -> Transport:
+        spec = self._message_spec(self.options.message_slots(self.flat.dimension))
+        ipc = None if self.options.memory == "host" else get_cuda_ipc(self.flat.vector)
+        return SharedMemory(self.job.directory, self.job.rank, spec, ipc=ipc)
+
+    def _initial_mass(self) -> int:
+        return super()._initial_mass() if self._given_mass is None else self._given_mass
+
+    def __init__(
+        self, *arguments: Any, leader: VectorGossip | None = None, mass: int | None = None, **options: Any
+    ) -> None:
+        self._leader = leader or self
+        self._given_mass = mass
         super().__init__(*arguments, **options)
-        spec = self.transport.spec
-        block_slices = [spec.part(block) for block in range(spec.blocks)]
-        self._copier = WeightCopier(
-            self.flat, self.seed, parts=block_slices, worker=self.me, wire_format=spec.wire_format
+        spec, clock = self.transport.spec, self.job.clock
+        self._message_bytes = spec.message_bytes(for_scaling=clock.model_bytes is not None)
+        self._byte_budget = ByteBudget(self.options.max_bandwidth, self._message_bytes, clock)
+        self.payload = WeightPayload(
+            self,
+            self._runtime.guard.watch,
+            self._byte_budget,
+            LoadFilter(self.transport, self._leader._warn_about_load),
+            self._leader._settle_new_loads,
         )
-        self._codec = self._copier.codec
+        self._copier = self.payload.copier
         self.queue = MessageQueue(
             self.transport,
-            self.initial,
-            self._write,
-            self._merge,
+            self.payload,
             self.options.patience,
-            slot_limit=self.options.slot_limit(self.flat.dimension, spec.slots, self.job.clock.simulated),
-            transit_steps=TRANSIT_STEPS if self._copier.backend.asynchronous and not self.job.clock.simulated else 0,
-            approve=self._approve,
+            slot_limit=self.options.slot_limit(self.flat.dimension, spec.slots, clock.simulated),
+            transit_steps=TRANSIT_STEPS if self._copier.backend.asynchronous and not clock.simulated else 0,
         )
-        self.queue.decoding_needs_weights = self._codec is not None and self._codec.needs_own_weights
-        self._compression_monitor = create_monitor(self._codec, self.queue)
-        self.load_filter = LoadFilter(self.queue, self._warn_about_load)
-        self._has_compressor_state = False
-        self._consensus.masses = self.queue.masses
         self._generator = random.Random(repr((self.seed, *self.me)))
-        self._weight_request = weight_request.WeightRequest(self.queue, self.flat)
-        self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][span] for span in block_slices]
-        self._newest_copies: dict[int, _BlockCopy] = {}  # by block
-        self._unchecked_copies: dict[MessageId, _BlockCopy] = {}  # checked for divergence before they are sent
-        self._sent_bytes = 0
-        self._merged_bytes = 0
-        self._message_bytes = spec.message_bytes(for_scaling=self.job.clock.model_bytes is not None)
-        self._byte_budget = ByteBudget(self.options.max_bandwidth, self._message_bytes, self.job.clock)
-        self._push_policy = self._policy(self._byte_budget)
+        self.policy = self._create_policy(self._byte_budget)
+        self.algorithm = PushSum(self.queue, self.policy, self.initial)
+        self._consensus.masses = self.algorithm.masses
+        self._weight_request = WeightRequest(self.algorithm, self.flat)
         self._compensation = Compensation(self.queue, self.options.compensate)
+        self._has_compressor_state = False
         self._rate_tuner: AutomaticRate | None = None
         self._has_logged_rate = False
         self._apply_rho()
         if self.status.reads_gpu and self.flat.vector.is_cuda:
             self._plan_gpu_slots()
+        if leader is not None:
+            self.watches_loads = False  # the script does not know this module, so the leader watches for it
+            self._runtime.guard.recovery.optimizers = leader._runtime.guard.recovery.optimizers
+            self._interrupted = leader._interrupted
+            self.transport.deadline = leader.transport.deadline
+            self._byte_budget.share_with(leader._byte_budget)
 
     def _plan_gpu_slots(self) -> None:
         spec, vector = self.transport.spec, self.flat.vector
@@ -123,7 +133,7 @@ class VectorGossip(PeerExchange):
         # Buffers that are allocated before the peak is known leave room for the gradients and for Adam's state.
         self.transport.leave_room(3 * self.flat.parameter_size)
 
-    def _policy(self, budget: ByteBudget) -> PushPolicy:
+    def _create_policy(self, budget: ByteBudget) -> PushPolicy:
         options = self.options
         if options.peers == ADAPTIVE:
             return AdaptivePushes(self.queue, options.first_rho, self._generator, budget)
@@ -147,7 +157,7 @@ class VectorGossip(PeerExchange):
         """
         if self._rate_tuner is not None and self._rate_tuner.rate is not None:
             return self._rate_tuner.rate.rho
-        return self._push_policy.rho
+        return self.policy.rho
 
     @rho.setter
     def rho(self, rho: float | Literal["auto"]) -> None:
@@ -160,13 +170,13 @@ class VectorGossip(PeerExchange):
         if self.options.rho != AUTO:
             self._rate_tuner = None
             self._copier.timer = None
-            self._push_policy.rho = self.options.first_rho
-            self._push_policy.intra_host_rho = 0.0
-            self._push_policy.set_pacer(None)
+            self.policy.rho = self.options.first_rho
+            self.policy.intra_host_rho = 0.0
+            self.policy.set_pacer(None)
         elif self._rate_tuner is None:
             self._rate_tuner = self._create_rate_tuner()
             self._use_tuned_rate(self._rate_tuner)
-            self._push_policy.set_pacer(self._rate_tuner.pacer)
+            self.policy.set_pacer(self._rate_tuner.pacer)
 
     def _create_rate_tuner(self) -> AutomaticRate:
         clock, blocks = self.job.clock, self.transport.blocks
@@ -180,34 +190,67 @@ class VectorGossip(PeerExchange):
             LinkPacer(self.queue, self._message_bytes // blocks),
             self.options.highest_rate(self.transport.capacity),
             self._copier.timer,
-            self._push_policy.separates_hosts,
+            self.policy.separates_hosts,
             assumed_message_s,
         )
 
     def _use_tuned_rate(self, rate_tuner: AutomaticRate) -> None:
-        self._push_policy.rho = rate_tuner.rho
-        self._push_policy.intra_host_rho = rate_tuner.intra_host_rho
+        self.policy.rho = rate_tuner.rho
+        self.policy.intra_host_rho = rate_tuner.intra_host_rho
 
     @property
     def mass(self) -> int:
         """This worker's push-sum weight as a fixed-point integer, where `TOTAL_MASS` represents 1."""
-        return self.queue.mass
+        return self.algorithm.mass
+
+    @property
+    def lr_factor(self) -> float:
+        """Learning rate multiplier for the next update, which compensates for message delays."""
+        return self._compensation.lr_factor
+
+    @property
+    def job_step(self) -> int:
+        return super().job_step if self._leader is self else self._leader.job_step
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether this worker is waiting for a peer's weights, because its own have diverged."""
+        return self._runtime.guard.recovery.pending
+
+    def start_without_waiting(self) -> None:
+        """Like `start`, but a worker without mass gets its weights from later calls of `receive`."""
+        self.flat.synchronize()
+        self.transport.reserve()
+        self._weights_ready()
+        if self.initial:
+            self.status.become_active()
+            self.status.set_job_phase(JobPhase.BEGUN)
+        else:
+            self.status.become_joining()
+        self.transport.appear()
 
     def _weights_ready(self) -> None:
         super()._weights_ready()
         for block in range(self.transport.blocks):
-            self._compression_monitor.weights_replaced(block)
+            self.payload.monitor.weights_replaced(block)
 
     def _begin_with_own_weights(self) -> None:
         if self.steps and not self._has_compressor_state:
-            self._compression_monitor.distances_unknown()
+            self.payload.monitor.distances_unknown()
 
     def _maintain(self) -> None:
-        receiving.poll(self.queue, self.steps)
+        self.algorithm.poll(self.steps)
 
     def _joined(self) -> None:
-        if self.job.hosts is not None:
-            receiving.forward_initial_weights(self.queue, self.steps)
+        """Pass weights from another host on to this host's joining workers. The buffers may not hold all at once."""
+        if self.job.hosts is None:
+            return
+        deadline = time.monotonic() + _FORWARD_TIMEOUT_S
+        while time.monotonic() < deadline and any(
+            self.transport.same_host(self.me, peer.member) for peer in self.queue.joining_peers()
+        ):
+            self._maintain()
+            time.sleep(0.001)
 
     def step(self) -> None:
         """Send the weights to peers if it is time to, then average the received weights into the model."""
@@ -219,14 +262,23 @@ class VectorGossip(PeerExchange):
             self.transport.grow()
         self._copier.backend.wait_for_last_step()
         start_time = self.job.clock.now()
-        self._compensation.count_update()
-        self._push_policy.mass_factor = self._compensation.mass_factor
-        self._push_policy.step(self.steps)
-        receiving.poll(self.queue, self.steps)
-        self._compression_monitor.end_step()
+        self._compensation.count_update(self.algorithm.mass)
+        self.algorithm.share_factor = self._compensation.mass_factor
+        self.policy.count_step()
+        if self.queue.is_read_at_this_instant():
+            # Lower ranks run first in a simulation, and would find their previous messages unread and skip pushes.
+            self.algorithm.receive()  # those peers may in turn push to this worker
+            self.job.clock.yield_turn()
+        self.algorithm.step(self.steps)
+        self.payload.monitor.end_step()
         self._copier.backend.end_step()
         if self._rate_tuner is not None:
             self._adapt_rate(self._rate_tuner, start_time)
+
+    def merge_before_update(self) -> None:
+        """Average the weights received since the last step into the model, just before the optimizer step."""
+        self.policy.before_early_merge()
+        self.algorithm.receive()
 
     def _replace_weights(self) -> RecoveryResult:
         """Recover from divergence by requesting a peer's weights, as a joining worker does."""
@@ -263,103 +315,39 @@ class VectorGossip(PeerExchange):
     def receive(self) -> None:
         if not self._consensus.is_loaded and not self._runtime.guard.recovery.pending:
             self.flat.synchronize()
-            receiving.poll(self.queue, self.steps)
+            self.algorithm.poll(self.steps)
 
     def _answer(self) -> None:
-        self._push_policy.push_next(self.steps)
-        receiving.poll(self.queue, self.steps)
-        self._push_policy.while_paused(self.steps)
+        self.algorithm.idle(self.steps)
         self._consensus.publish_if_due()
 
-    def _record_message(self, do: str, message_id: MessageId, **fields: float) -> None:
-        if self.tracer.on:
-            span = self.transport.spec.part(message_id.block)
-            self._record_move(do, message=message_name(message_id), part=[span.start, span.stop], **fields)
-
     def _settle_new_loads(self) -> None:
-        """A merge can come between a load and the end of its step."""
         if self._load_watch is not None and self._load_watch.has_new_loads:
             self._settle_loads(ends_step=False)
 
-    def _write(self, slot: Tensor | None, message_id: MessageId) -> Event | None:
-        block = message_id.block
-        event = None
-        self.load_filter.tag(message_id)
-        self._compression_monitor.before_write(block, message_id.receiver)
-        if slot is not None and self._copier.can_measure_magnitude:
-            self._newest_copies[block] = _BlockCopy(self._copier.write_and_measure(slot, block), slot.nbytes)
-        elif slot is not None:
-            # Enqueue the divergence check before the copy, so that the copy's GPU event signals that both are done.
-            magnitude = self._runtime.guard.watch.measure(self._parameter_blocks[block])
-            self._newest_copies[block] = _BlockCopy(magnitude, slot.nbytes)
-            event = self._copier.write(slot, block)
-        self._unchecked_copies[message_id] = self._newest_copies[block]
-        self._record_message("push", message_id)
-        return event
-
-    def _approve(self, message_id: MessageId) -> bool:
-        magnitude, nbytes = self._unchecked_copies.pop(message_id)
-        # Never block a leaving worker's messages: `leave` has already checked its weights for divergence.
-        is_approved = self.status.state == State.LEAVING or self._runtime.guard.watch.is_within_limit(magnitude)
-        if is_approved:
-            self._sent_bytes += nbytes
-            self.job.clock.recorder.send(message_id.receiver.rank, nbytes, (self.queue, message_id))
-            if self.queue.decoding_needs_weights and self.view.status(message_id.receiver).state == State.ACTIVE:
-                # The receiver may have asked for an exact block.
-                assert self.transport.spec.wire_format is not None
-                usual_bytes = self.transport.spec.wire_format.nbytes(message_id.block)
-                self._byte_budget.spend_bytes(nbytes - usual_bytes)
-        return is_approved
-
-    def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
-        staleness = max(0, self.view.status(message_id.sender).step - step)
-        self._settle_new_loads()
-        kept_parts = self.load_filter.parts_to_keep(message_id, self.steps)
-        kept_values = [self.flat.vector[part].clone() for part in kept_parts]
-        self._compression_monitor.before_merge(message_id.block)
-        event = self._merge_weights(slot, weight, staleness, message_id)
-        for part, values in zip(kept_parts, kept_values, strict=True):
-            self.flat.vector[part] = values
-        self._compression_monitor.after_merge(message_id.block, weight, is_exact=slot.dtype == self.flat.vector.dtype)
-        if self.status.is_missing_block(message_id.block):
-            self._compression_monitor.weights_replaced(message_id.block)
-        self.flat.write_back(self.transport.spec.part(message_id.block))
-        if message_id.sender != self.me:  # not a message that was taken back
-            self._merged_bytes += slot.nbytes
-        if message_id.block == 0:
-            self._push_policy.merged(weight, message_id.sender)
-        self._record_message("merge", message_id, weight=weight)
-        if self.status.state == State.JOINING and not self._process_steps:
-            self.steps = step
-        self._copier.record_staleness(staleness)
-        return event
-
-    def _merge_weights(self, slot: Tensor, weight: float, staleness: int, message_id: MessageId) -> Event | None:
-        return self._copier.merge(slot, weight, self.steps, message_id.block)
-
     def count_sent_bytes(self) -> int:
-        return self._sent_bytes
+        return self.payload.sent_bytes
 
     def stats(self) -> dict[str, float | None]:
         """Return cumulative message counts, and the message staleness in steps since the last call."""
         counters = self.queue.counters
         mean_staleness, max_staleness = self._copier.staleness()
         return {
-            "mass": self.queue.mass / TOTAL_MASS,
+            "mass": self.mass / TOTAL_MASS,
             "sent": counters.sent,
             "received": counters.received,
             "returned": counters.returned,
             "skipped": counters.skipped,
             "skipped_bandwidth": counters.skipped_bandwidth,
             "sent_bytes": self.count_sent_bytes(),
-            "merged_bytes": self._merged_bytes,
+            "merged_bytes": self.payload.merged_bytes,
             "peers": len(self.queue.peers),
             "staleness_mean": mean_staleness,
             "staleness_max": max_staleness,
             "message_distance": self._copier.message_distance(),
             "mass_reissued": self.status.minted_mass / TOTAL_MASS,
             **self._rate_stats(),
-            **self._compression_monitor.stats(),
+            **self.payload.monitor.stats(),
             **super().stats(),
         }
 
@@ -372,7 +360,8 @@ class VectorGossip(PeerExchange):
     def state_dict(self) -> dict[str, Any]:
         """Return the global step, and the states of the compressors and of the RNG that chooses pushes."""
         state = {"generator": self._generator.getstate(), **super().state_dict()}
-        if self._codec is not None and (compressors := self._codec.state_dict()):
+        codec = self._copier.codec
+        if codec is not None and (compressors := codec.state_dict()):
             state["compressors"] = compressors
         return state
 
@@ -381,9 +370,9 @@ class VectorGossip(PeerExchange):
         self._loaded_job_step = state.get("job_step", 0)
         version, internal_state, gauss_next = state["generator"]
         self._generator.setstate((version, tuple(internal_state), gauss_next))
-        if self._codec is None or "compressors" not in state:
+        if self._copier.codec is None or "compressors" not in state:
             return
-        self._has_compressor_state = self._codec.load_state_dict(state["compressors"])
+        self._has_compressor_state = self._copier.codec.load_state_dict(state["compressors"])
         if not self._has_compressor_state:
             log.warning(
                 "worker %d: the checkpoint has another compressor or other blocks, so the compressor starts afresh",
@@ -406,15 +395,22 @@ class VectorGossip(PeerExchange):
         self._contribute(timeout_s, must_be_last=bool(is_last_tensor))
         return bool(is_last_tensor)
 
+    def leave_after_leader(self, is_last: bool, timeout_s: float) -> None:
+        """Leave so that the worker with the final model (`is_last`) also gets the average of this vector."""
+        if is_last:
+            self.algorithm.discover()
+            self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
+        self.holds_consensus = self._hand_over_mass(timeout_s)
+        self._left = True
+
     def _contribute(self, timeout_s: float, must_be_last: bool | None = None) -> bool:
         """Average along a chain of hosts if all workers finish together, and otherwise hand the mass to a peer."""
         is_root = all(self.me < peer.member for peer in self.queue.expected())
         has_finished = self.status.state == State.ACTIVE and self.status.finish == StopReason.ALL_STEPS_DONE
         # A trace can only record merges of messages.
         if self.job.hosts is not None and has_finished and must_be_last in (None, is_root) and not self.tracer.on:
-            chain = ChainAverage(self.queue, self.flat, self.queue.masses, timeout_s)
+            chain = ChainAverage(self.queue, self.flat, self.algorithm.masses, timeout_s)
             is_last = chain.run(self._drain, lambda: self._contribute_in_messages(timeout_s, must_be_last))
-            self.queue.mass = sum(self.queue.masses)
             self._averaged_along_chain = chain.included
             return is_last
         self.status.withdraw_from_chain()
@@ -433,8 +429,8 @@ class VectorGossip(PeerExchange):
 
     def _hand_over_mass(self, timeout_s: float) -> bool:
         timeout = TransferTimeout(self.transport, timeout_s)
-        while (is_last := leaving.leave(self.queue, self.steps)) is None:
-            if timeout.has_expired((self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers))):
+        while (is_last := self.algorithm.try_to_leave(self.steps)) is None:
+            if timeout.has_expired((self.mass, sum(len(peer.pending) for peer in self.queue.peers))):
                 log.log(
                     self.transport.deadline.log_level,
                     "worker %d: exited after waiting %.0f s for its peers to read its last messages, so its latest"

@@ -8,8 +8,7 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.methods.gosgd import receiving
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.methods.gosgd.algorithm import PushSum
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
@@ -20,14 +19,14 @@ _NO_WEIGHTS_TIMEOUT_S = 1.0
 class WeightRequest:
     """Replaces this worker's diverged weights by asking its peers for theirs."""
 
-    def __init__(self, queue: MessageQueue, flat: FlatParameters) -> None:
-        self._queue = queue
+    def __init__(self, algorithm: PushSum, flat: FlatParameters) -> None:
+        self._algorithm = algorithm
         self._flat = flat
         self._partial_weights: Tensor | None = None
 
     def wait(self, step: int, patience_s: float, interrupted: Callable[[], bool]) -> RecoveryResult:
         """Wait for a peer's weights. After `patience_s` seconds, return `PENDING`; call again to keep waiting."""
-        queue = self._queue
+        queue = self._algorithm.queue
         if not queue.status.process_steps:  # before its first step, peers would not send this worker weights again
             return RecoveryResult.IMPOSSIBLE
         if queue.status.state == State.ACTIVE:
@@ -40,7 +39,7 @@ class WeightRequest:
         start_time = clock.polling_time()
         weights_last_seen = start_time
         while True:
-            receiving.poll(queue, step)
+            self._algorithm.poll(step)
             if queue.status.state == State.ACTIVE:
                 return RecoveryResult.DONE
             now = clock.polling_time()

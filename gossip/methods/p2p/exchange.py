@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -121,7 +120,7 @@ class PeerToPeer(PeerExchange):
     def _communicate(self, calls_after_step: bool = False) -> None:
         self._is_healthy = None
         self.queue.discover()
-        self.queue.check_members(time.monotonic())
+        self.queue.check_members()
         for rank in self._link.update():
             self._disconnect(rank)
         self.queue.poll()

@@ -158,7 +158,7 @@ def test_message_received_from_failed_host_is_consumed_to_free_its_buffer(monkey
         (second,) = job.start("B", 1)
         (peer,) = second.queue.peers
         received = first.queue.counters.received
-        until(lambda: second.queue.push(peer, 1, step=1))
+        until(lambda: second.algorithm.push(peer, 1, step=1))
         mailboxes = first.queue.peers[0].mailboxes
         until(lambda: mailboxes.announcement(0, 0).sequence == peer.pending[0].id.sequence)
         job.lose(second)
@@ -200,7 +200,7 @@ def test_departed_worker_sees_that_sender_reclaimed_unread_message():
         until(
             lambda: job.answer() or (first.queue.has_read(first.queue.peers[0]) and not second.queue.peers[0].pending)
         )
-        assert second.queue.push(second.queue.peers[0], 1, step=0)
+        assert second.algorithm.push(second.queue.peers[0], 1, step=0)
 
         def announced():
             return first.queue.peers[0].mailboxes.announcement(0, 0)

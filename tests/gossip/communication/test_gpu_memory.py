@@ -6,6 +6,7 @@ import logging
 import pytest
 import torch
 from support.device_members import FileIpc, OnGpu
+from support.push_sum import push_sum, receive, remove_dead
 from support.remote_objects import in_new_process, until
 
 from gosgd.gossip.communication.membership import control_block
@@ -18,7 +19,6 @@ from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, as_tensor, g
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.compression.loading import Compression
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 D = 64
 
@@ -121,17 +121,17 @@ def test_late_worker_without_gpu_ipc_receives_via_new_host_buffers(directory, mo
     """Host buffers are allocated in the background, so a training step neither waits for them nor fails with them."""
     here, there = started(enter(directory, 0), enter(directory, 1))
     late = enter(directory, 2, ipc=None)
-    queue = MessageQueue(here, TOTAL_MASS // 2, write, lambda *message: None)
+    worker = push_sum(here, TOTAL_MASS // 2, write)
     here.words[1] = late.words[1] = State.ACTIVE
-    queue.discover()
-    peer = next(peer for peer in queue.peers if peer.member == late.me)
+    worker.discover()
+    peer = next(peer for peer in worker.queue.peers if peer.member == late.me)
     with monkeypatch.context() as patch:
         patch.setattr(here._host_slots, "add", full)
-        assert not queue.push(peer, 1, 1)
+        assert not worker.push(peer, 1, 1)
         here._allocator_thread.join()
-    assert (queue.mass, queue.counters.skipped_no_slot) == (TOTAL_MASS // 2, 1), "training goes on without it"
+    assert (worker.mass, worker.queue.counters.skipped_no_slot) == (TOTAL_MASS // 2, 1), "training goes on without it"
     here._full_storages.clear()
-    until(lambda: queue.push(peer, 1, 1))
+    until(lambda: worker.push(peer, 1, 1))
     assert late.slot(here.me, here.slot_word(peer.pending[0].slot, False, late.me)).tolist() == [4.0] * D
     assert here.slot_word(0, False, there.me) & ON_GPU, "the others still read GPU memory"
 
@@ -303,27 +303,25 @@ def test_received_message_chunk_is_merged_once_when_other_chunk_is_lost(director
     here, there = (enter(directory, rank, ipc=None, slots=4, blocks=2) for rank in range(2))
     started(here, there)
     merged = []
-    sender = MessageQueue(here, TOTAL_MASS // 2, write, lambda *message: None)
-    receiver = MessageQueue(
-        there, TOTAL_MASS // 2, write, lambda slot, weight, step, message_id: merged.append(message_id)
-    )
-    for queue in (sender, receiver):
-        queue.discover()
-    (peer,) = sender.peers
+    sender = push_sum(here, TOTAL_MASS // 2, write)
+    receiver = push_sum(there, TOTAL_MASS // 2, write, lambda slot, weight, step, message_id: merged.append(message_id))
+    for worker in (sender, receiver):
+        worker.discover()
+    (peer,) = sender.queue.peers
     peer.words[control_block.STATE] = State.ACTIVE
     assert sender.push(peer, TOTAL_MASS // 8, 1)
-    assert receiver.poll() == 1
+    assert receive(receiver) == 1
     assert sender.push(peer, TOTAL_MASS // 8, 1, block=1)
 
     def lost(member, word):
         raise SlotLostError("its owner has ended")
 
     monkeypatch.setattr(there, "slot", lost)
-    assert receiver.poll() == 0
+    assert receive(receiver) == 0
     here.words[control_block.STATE] = State.GONE
     here.close()
     monkeypatch.setattr(there, "dead", lambda member: member == here.me)
-    assert receiver.remove_dead() == [here.me]
+    assert remove_dead(receiver) == [here.me]
     assert [message_id.block for message_id in merged] == [0]
     assert receiver.masses == [TOTAL_MASS // 4 + TOTAL_MASS // 8] * 2
     there.close()

@@ -12,6 +12,7 @@ import torch
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from support.in_process import InProcess, Meeting
+from support.push_sum import push_sum
 from support.servers import ServerThread
 
 from gosgd.gossip.communication.membership import control_block
@@ -26,8 +27,7 @@ from gosgd.gossip.communication.queue.mass import MAX_MASS, TOTAL_MASS, initial_
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.gossip.methods.gosgd import leaving
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.methods.gosgd.algorithm import PushSum
 
 CAPACITY, DIMENSION = 3, 8
 A, B = WorkerId(0, 0), WorkerId(1, 0)
@@ -74,26 +74,26 @@ class Merged:
         self.messages.append(message_id)
 
 
-def live_on(queue: MessageQueue) -> None:
+def live_on(worker: PushSum) -> None:
     """Run every queue operation that reads other workers' control blocks."""
     for step in range(3):
-        queue.discover()
-        for peer in [*queue.available(step), *queue.peers]:
-            queue.has_unread(peer)
-            queue.push(peer, queue.mass // 2, step)
-        first_weights.weights_are_lost(queue)
-        first_weights.must_restart_training(queue)
-        queue.poll()
-        queue.remove_dead()
-        queue.mint()
-        assert 0 <= queue.mass <= MAX_MASS
+        worker.discover()
+        for peer in [*worker.queue.available(step), *worker.queue.peers]:
+            worker.queue.has_unread(peer)
+            worker.push(peer, worker.mass // 2, step)
+        first_weights.weights_are_lost(worker.queue)
+        first_weights.must_restart_training(worker.queue)
+        worker.receive()
+        worker.remove_dead()
+        worker.replenish()
+        assert 0 <= worker.mass <= MAX_MASS
 
 
-def found(transport, mass: int, merge: Merged) -> MessageQueue:
+def found(transport, mass: int, merge: Merged) -> PushSum:
     transport.words[control_block.INITIAL_MASS] = mass
     transport.words[control_block.STATE] = State.ACTIVE
     transport.appear()
-    return MessageQueue(transport, mass, lambda slot, message_id: None, merge)
+    return push_sum(transport, mass, merge=merge)
 
 
 @pytest.mark.slow
@@ -103,15 +103,15 @@ def found(transport, mass: int, merge: Merged) -> MessageQueue:
 def test_worker_survives_arbitrary_values_in_peer_control_block(changes):
     meeting, merge = Meeting(CAPACITY), Merged()
     mine, theirs = (InProcess(meeting, rank, DIMENSION) for rank in (0, 1))
-    queue = found(mine, initial_masses(2)[0], merge)
+    worker = found(mine, initial_masses(2)[0], merge)
     found(theirs, initial_masses(2)[1], merge)
-    queue.discover()
+    worker.discover()
     for change in changes:
         for index, value in change.items():
             theirs.words[index] = value
-        live_on(queue)
+        live_on(worker)
     audit(meeting, 2)
-    leaving.leave(queue, 9)
+    worker.try_to_leave(9)
 
 
 def announce(theirs, shares: int, step: int, slot: int, sequence: int = 1) -> None:
@@ -137,23 +137,23 @@ def announce(theirs, shares: int, step: int, slot: int, sequence: int = 1) -> No
 def test_peer_with_invalid_message_header_is_excluded_and_logged_once(job, caplog, shares, step, slot, complaint):
     merge, mine = Merged(), SharedMemory(job, 0, VectorSpec(DIMENSION, slots=2))
     theirs = SharedMemory(job, 1, VectorSpec(DIMENSION, slots=2))
-    queue = found(mine, initial_masses(2)[0], merge)
+    worker = found(mine, initial_masses(2)[0], merge)
     found(theirs, initial_masses(2)[1], merge)
     os.truncate(theirs.file(B, "slot-1"), DIMENSION * 4 - 1)
-    queue.discover()
-    assert [peer.member for peer in queue.available(1)] == [B]
+    worker.discover()
+    assert [peer.member for peer in worker.queue.available(1)] == [B]
     announce(theirs, shares, step, slot)
-    live_on(queue)
+    live_on(worker)
     announce(theirs, 5, 1, 0, sequence=2)
-    live_on(queue)
+    live_on(worker)
     assert merge.messages == []
-    assert queue.available(1) == []
+    assert worker.queue.available(1) == []
     (warning,) = [record.message for record in caplog.records if record.levelno == logging.WARNING]
     assert warning.startswith("worker 1: left out of the exchange, because its message header is invalid: ")
     assert complaint in warning
     theirs.words[control_block.STATE] = State.GONE
-    live_on(queue)
-    assert queue.peers == []
+    live_on(worker)
+    assert worker.queue.peers == []
     assert [message_id.sender for message_id in merge.messages] == [A], "our mail to it comes back when it is gone"
     theirs.close()
     mine.close()
@@ -172,12 +172,12 @@ def test_arbitrary_shared_memory_file_contents_do_not_crash_readers(content, cou
     job = ShmDirectory.create(CAPACITY, 2)
     try:
         mine, merge = SharedMemory(job, 0, VectorSpec(DIMENSION, slots=1)), Merged()
-        queue = found(mine, initial_masses(2)[0], merge)
+        worker = found(mine, initial_masses(2)[0], merge)
         for name in ("1-0.lock", "1-0.slot-0", "1-0.published", "2-0.words"):
             (job.path / name).write_bytes(content[::-1])
         (job.path / "1-0.words").write_bytes(content)
         mine.board[1], mine.board[2] = 1, count
-        live_on(queue)
+        live_on(worker)
         JobView(mine, job).phase()
         for view in (mine, JobMembers(job)):
             audit(view, 2)

@@ -4,19 +4,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.in_process import InProcess, Meeting
+from support.push_sum import push_sum, receive
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State
 from gosgd.gossip.communication.membership.member_table import MemberTable
 from gosgd.gossip.communication.queue.mass import LOW_MASS_THRESHOLD, MASS_TOP_UP, TOTAL_MASS, initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.methods.gosgd.algorithm import PushSum
 
 CAPACITY = 3
-
-
-def ignore(slot, weight, step, message_id):
-    pass
 
 
 class Job:
@@ -24,27 +21,27 @@ class Job:
 
     def __init__(self, founders: int = CAPACITY, slots: int = 2) -> None:
         self.meeting, self.founders, self.slots = Meeting(CAPACITY), founders, slots
-        self.queues: dict[int, MessageQueue] = {}
+        self.workers: dict[int, PushSum] = {}
         for rank, mass in enumerate(initial_masses(founders)):
             self.start(rank, mass, State.ACTIVE)
-        for queue in self.queues.values():
-            queue.discover()
+        for worker in self.workers.values():
+            worker.discover()
 
     def start(self, rank: int, mass: int, state: State) -> None:
         transport = InProcess(self.meeting, rank, 1, slots=self.slots)
         transport.words[control_block.INITIAL_MASS] = mass
         transport.words[control_block.STATE] = state
         transport.appear()
-        self.queues[rank] = MessageQueue(transport, mass, lambda slot, message_id: None, ignore)
+        self.workers[rank] = push_sum(transport, mass)
 
     def push(self, rank: int, to: int, whole: bool = False) -> bool:
-        queue = self.queues[rank]
-        peer = next((peer for peer in queue.peers if peer.member.rank == to), None)
-        shares = queue.mass if whole else queue.mass // 2
-        return peer is not None and queue.push(peer, shares, 1)
+        worker = self.workers[rank]
+        peer = next((peer for peer in worker.queue.peers if peer.member.rank == to), None)
+        shares = worker.mass if whole else worker.mass // 2
+        return peer is not None and worker.push(peer, shares, 1)
 
     def restart(self, rank: int) -> None:
-        self.meeting.kill(self.queues[rank].transport.me)
+        self.meeting.kill(self.workers[rank].queue.transport.me)
         self.start(rank, 0, State.JOINING)
 
     def audit(self):
@@ -74,20 +71,20 @@ def test_all_push_sum_mass_is_accounted_for_after_random_transfers_and_worker_fa
             case ("push", rank, distance, whole):
                 job.push(rank, (rank + distance) % CAPACITY, whole)
             case ("poll", rank):
-                job.queues[rank].poll()
+                job.workers[rank].receive()
             case ("discover", rank):
-                job.queues[rank].discover()
+                job.workers[rank].discover()
             case ("remove dead", rank):
-                job.queues[rank].remove_dead()
+                job.workers[rank].remove_dead()
             case ("restart", rank):
                 job.restart(rank)
         ledger = job.audit()
         assert ledger.balanced, (event, ledger)
-        assert all(queue.mass == ledger.held[queue.transport.me] for queue in job.queues.values())
+        assert all(worker.mass == ledger.held[worker.queue.transport.me] for worker in job.workers.values())
     for _ in range(3):
-        for queue in job.queues.values():
-            queue.discover()
-            queue.poll()
+        for worker in job.workers.values():
+            worker.discover()
+            worker.receive()
     assert job.audit().in_flight == 0, "all mail was read or taken back"
 
 
@@ -114,15 +111,15 @@ def test_push_sum_mass_of_worker_that_died_during_startup_counts_as_lost():
 def test_survivor_replenishes_push_sum_mass_depleted_by_repeated_peer_failures():
     """With two workers, each failure loses about half of the mass, so none would be left after 62 failures."""
     job = Job(founders=2)
-    survivor = job.queues[0]
+    survivor = job.workers[0]
     for _ in range(150):
         job.restart(1)
         survivor.discover()
-        survivor.mint()
+        survivor.replenish()
         assert survivor.mass >= LOW_MASS_THRESHOLD
         assert job.push(0, 1), "it was fed"
-        job.queues[1].discover()
-        assert job.queues[1].poll() == 1
+        job.workers[1].discover()
+        assert receive(job.workers[1]) == 1
         assert job.audit().balanced
     assert job.audit().minted > 5 * MASS_TOP_UP
 
@@ -132,15 +129,15 @@ def test_replenished_push_sum_mass_is_negligible_compared_to_that_of_late_starti
     job.meeting = Meeting(CAPACITY)
     job.start(0, initial_masses(2)[0], State.ACTIVE)
     job.restart(0)
-    alone = job.queues[0]
-    alone.mint()
+    alone = job.workers[0]
+    alone.replenish()
     job.start(1, initial_masses(2)[1], State.ACTIVE)
-    job.queues[1].discover()
+    job.workers[1].discover()
     assert job.push(1, 0)
     alone.discover()
     weights = []
-    alone.merge = lambda slot, weight, step, message_id: weights.append(weight)
-    assert alone.poll() == 1
+    alone.queue.payload.merge = lambda slot, weight, step, message_id: weights.append(weight)
+    assert receive(alone) == 1
     assert weights == [pytest.approx(1, abs=1e-8)]
     ledger = job.audit()
     assert (ledger.balanced, ledger.minted, ledger.lost) == (True, MASS_TOP_UP, initial_masses(2)[0])
@@ -151,9 +148,9 @@ def test_push_sum_mass_top_up_is_capped_at_largest_peer_mass():
     job.meeting = Meeting(CAPACITY)
     for rank, mass in enumerate((LOW_MASS_THRESHOLD // 2, 3 * LOW_MASS_THRESHOLD, 4 * LOW_MASS_THRESHOLD)):
         job.start(rank, mass, State.ACTIVE)
-    poorest = job.queues[0]
+    poorest = job.workers[0]
     poorest.discover()
-    poorest.mint()
+    poorest.replenish()
     assert poorest.mass == LOW_MASS_THRESHOLD // 2 + 4 * LOW_MASS_THRESHOLD
 
 
@@ -191,8 +188,8 @@ def twice_around(job: Job) -> None:
     for _ in range(2):
         for rank in range(CAPACITY):
             job.push(rank, (rank + 1) % CAPACITY)
-        for queue in job.queues.values():
-            queue.poll()
+        for worker in job.workers.values():
+            worker.receive()
 
 
 @pytest.mark.slow
@@ -221,8 +218,8 @@ def test_audit_of_busy_job_succeeds_despite_many_exited_workers():
     job = Job()
     for _ in range(30):
         job.restart(1)
-    for queue in job.queues.values():
-        queue.discover()
+    for worker in job.workers.values():
+        worker.discover()
 
     class Busy(Interrupted):
         def read(self, words, index):

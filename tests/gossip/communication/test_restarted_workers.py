@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.members import Processes
+from support.push_sum import push_sum
 from support.remote_objects import RemoteError, fill_descriptor_gaps, in_new_process
 
 from gosgd.gossip.communication.membership import control_block
@@ -17,7 +18,6 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 D = 64
 
@@ -174,16 +174,14 @@ def test_too_many_open_files_on_receive_raises_without_excluding_sender(director
     members = [enter(directory, rank) for rank in range(2)]
     for member in members:
         member.words[control_block.STATE] = State.ACTIVE
-    sender, receiver = (
-        MessageQueue(member, TOTAL_MASS // 2, lambda *message: None, lambda *message: None) for member in members
-    )
-    for queue in (sender, receiver):
-        queue.discover()
-    assert sender.push(sender.peers[0], 1, 1)
+    sender, receiver = (push_sum(member, TOTAL_MASS // 2) for member in members)
+    for worker in (sender, receiver):
+        worker.discover()
+    assert sender.push(sender.queue.peers[0], 1, 1)
     monkeypatch.setattr("gosgd.gossip.communication.transports.slot_storage.map_file", full)
     with pytest.raises(OSError, match="Too many"):
-        receiver.poll()
-    assert receiver.peers[0].valid
+        receiver.receive()
+    assert receiver.queue.peers[0].valid
     for member in members:
         member.close()
 

@@ -20,7 +20,7 @@ def weights(model):
 def observed_save(self, *arguments, **options):
     SAVE(self, *arguments, **options)
     exchange, model = self._exchange, self._trainer.bare_model
-    masses = [exchange.queue.masses if exchange.traits.has_mass else [1]]
+    masses = [exchange.algorithm.masses if exchange.traits.has_mass else [1]]
     shard = exchange.job.shard
     if shard is not None:
         own, masses = masses[0], [None] * shard.count

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from support.model_transport import SHARED, Player
+from support.push_sum import receive
 
 
 def appear(player: Player) -> None:
@@ -14,17 +15,17 @@ def appear(player: Player) -> None:
 
 def meet(player: Player) -> None:
     """Discover new peers."""
-    player.queue.discover()
+    player.algorithm.discover()
 
 
 def poll(player: Player) -> None:
     """Merge announced messages."""
-    player.fed |= player.queue.poll() > 0
+    player.fed |= receive(player.algorithm) > 0
 
 
 def remove_dead(player: Player) -> None:
     """Remove failed peers."""
-    player.queue.remove_dead()
+    player.algorithm.remove_dead()
 
 
 def push(rank: int, whole: bool = False) -> Callable[[Player], object]:
@@ -37,8 +38,8 @@ def push_one_copy(player: Player) -> None:
     step = player.messages + 1
     player.shared, copies = SHARED + step, {}
     for peer, parts in zip(player.queue.peers, (3, 2), strict=False):
-        for block, mass in enumerate(player.queue.masses):
-            player.queue.push(peer, mass // parts, step, block, copies)
+        for block, mass in enumerate(player.algorithm.masses):
+            player.algorithm.push(peer, mass // parts, step, block, copies)
     player.shared = 0
     slots = {message.slot for peer in player.queue.peers for message in peer.pending.values()}
     assert len(slots) <= 2 * player.transport.blocks

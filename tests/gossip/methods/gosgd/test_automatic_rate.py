@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from support.in_process import InProcess, Meeting
+from support.push_sum import push_sum
 
 import gosgd
 from benchmarks.common.worker_threads import pass_time, run_workers, start
@@ -17,7 +18,6 @@ from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.methods.gosgd.automatic_rate import AutomaticRate, RateBottleneck, best_rho
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
 class OnHost(InProcess):
@@ -33,7 +33,8 @@ class Worker:
     def __init__(self, meeting, rank, hosts, slots=4, device=None, **options):
         self.transport = OnHost(meeting, rank, 1, slots=slots)
         self.transport.hosts = hosts
-        self.queue = MessageQueue(self.transport, TOTAL_MASS // len(hosts), lambda *_: None, lambda *_: None, **options)
+        self.algorithm = push_sum(self.transport, TOTAL_MASS // len(hosts), **options)
+        self.queue = self.algorithm.queue
         self.transport.status.become_active()
         self.transport.appear()
         self.pacer = LinkPacer(self.queue)
@@ -59,7 +60,7 @@ def job(hosts, **options):
     meeting = Meeting(len(hosts))
     workers = [Worker(meeting, rank, hosts, **options) for rank in range(len(hosts))]
     for worker in workers:
-        worker.queue.discover()
+        worker.algorithm.discover()
     return workers
 
 
@@ -176,11 +177,11 @@ def test_message_rate_tuning_does_not_finish_until_bandwidth_is_measured():
 
 def test_send_buffer_pool_exceeds_its_limit_only_when_a_peer_stops_reading():
     sender, *_ = job([0] * 3, slots=1, slot_limit=1)
-    assert sender.queue.push(sender.peer(1), 1000, step=1)
-    assert not sender.queue.push(sender.peer(2), 1000, step=3)
+    assert sender.algorithm.push(sender.peer(1), 1000, step=1)
+    assert not sender.algorithm.push(sender.peer(2), 1000, step=3)
     assert sender.transport.slots() == 1
-    assert not sender.queue.push(sender.peer(2), 1000, step=4)
-    assert sender.queue.push(sender.peer(2), 1000, step=5)
+    assert not sender.algorithm.push(sender.peer(2), 1000, step=4)
+    assert sender.algorithm.push(sender.peer(2), 1000, step=5)
     assert sender.transport.slots() == 2
 
 
@@ -195,6 +196,6 @@ def test_message_buffers_of_large_model_use_as_much_memory_as_the_weights(dimens
 def test_the_rate_is_not_logged_while_the_only_peer_is_down():
     survivor, victim = job([0, 0])
     victim.transport.close()
-    survivor.queue.remove_dead()
+    survivor.algorithm.remove_dead()
     train([survivor], [1.0], message_s=0.001)
     assert not survivor.automatic.has_settled

@@ -4,13 +4,12 @@ import random
 
 import pytest
 from support.in_process import InProcess, Meeting
+from support.push_sum import push_sum
 
 from gosgd.gossip.communication.membership.member import StopReason
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
-from gosgd.gossip.methods.gosgd import leaving
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.peer_selection import chooser
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.methods.gosgd.push_policy import ByteBudget
 from gosgd.gossip.methods.gosgd.streaming import StreamingPushes
 
@@ -20,16 +19,16 @@ BLOCKS, WORKERS, SLOTS = 8, 4, 4
 class Job:
     def __init__(self, rho=0.125, peers="exponential", **options):
         meeting = Meeting(WORKERS, BLOCKS)
-        self.queues, self.policies, self.merges = [], [], [0] * WORKERS
+        self.workers, self.merges = [], [0] * WORKERS
         for rank in range(WORKERS):
             transport = InProcess(meeting, rank, 1, slots=SLOTS)
-            queue = MessageQueue(transport, TOTAL_MASS // WORKERS, lambda *_: None, self.merge, **options)
+            worker = push_sum(transport, TOTAL_MASS // WORKERS, merge=self.merge, **options)
             transport.status.become_active()
             transport.appear()
-            self.queues.append(queue)
-            self.policies.append(StreamingPushes(queue, rho, random.Random(rank), ByteBudget(None, 1), chooser(peers)))
-        for queue in self.queues:
-            queue.discover()
+            self.workers.append(worker)
+            worker.policy = StreamingPushes(worker.queue, rho, random.Random(rank), ByteBudget(None, 1), chooser(peers))
+        for worker in self.workers:
+            worker.discover()
 
     def merge(self, slot, weight, step, message):
         self.merges[message.receiver.rank] += 1
@@ -38,16 +37,15 @@ class Job:
         """Return the number of merged blocks per rank. Worker 0 is `slowdown` times slower, or idle if that is 0."""
         self.merges = [0] * WORKERS
         for turn in range(1, steps + 1):
-            for rank, (queue, policy) in enumerate(zip(self.queues, self.policies, strict=True)):
+            for rank, worker in enumerate(self.workers):
                 if rank or (slowdown and turn % slowdown == 0):
-                    step = queue.status.step + (not queue.status.finished)
-                    queue.status.set_steps(step, step)
-                    policy.after_step(step)
-                    queue.poll()
+                    step = worker.queue.status.step + (not worker.queue.status.finished)
+                    worker.queue.status.set_steps(step, step)
+                    worker.step(step)
         return self.merges
 
     def slots(self):
-        return max(queue.transport.slots() for queue in self.queues[1:])
+        return max(worker.queue.transport.slots() for worker in self.workers[1:])
 
 
 @pytest.mark.parametrize("peers", ["exponential", "ring"])
@@ -59,9 +57,9 @@ def test_repeated_pauses_of_a_peer_cost_no_buffers_and_no_mass(peers, pause):
         assert sum(job.train(pause, slowdown=0)) > pause, "the others go on gossiping"
     job.train(20)
     assert job.slots() == SLOTS
-    for queue in job.queues:
-        queue.poll()
-    assert sum(queue.mass for queue in job.queues) == TOTAL_MASS
+    for worker in job.workers:
+        worker.receive()
+    assert sum(worker.mass for worker in job.workers) == TOTAL_MASS
 
 
 def test_a_peer_that_takes_single_steps_between_long_pauses_costs_no_buffers():
@@ -72,7 +70,7 @@ def test_a_peer_that_takes_single_steps_between_long_pauses_costs_no_buffers():
 
 def test_a_finished_worker_adds_no_buffers_for_a_busy_peer():
     job = Job()
-    job.queues[3].status.set_stop_reason(StopReason.ALL_STEPS_DONE)
+    job.workers[3].queue.status.set_stop_reason(StopReason.ALL_STEPS_DONE)
     job.train(100, slowdown=0)
     assert job.slots() == SLOTS
 
@@ -92,9 +90,9 @@ def test_stragglers_add_buffers_only_up_to_the_limit():
 
 def test_a_leaving_worker_hands_over_all_blocks_through_the_buffers_that_it_has():
     job = Job()
-    while leaving.leave(job.queues[1], 0) is None:
-        job.queues[0].poll()
-    assert (job.queues[0].mass, job.slots()) == (TOTAL_MASS // 2, SLOTS)
+    while job.workers[1].try_to_leave(0) is None:
+        job.workers[0].receive()
+    assert (job.workers[0].mass, job.slots()) == (TOTAL_MASS // 2, SLOTS)
 
 
 @pytest.mark.parametrize(("rho", "first_gb", "most_gb"), [(0.1, 2, 8), (1, 8, 12), ("auto", 4, 4)])

@@ -11,7 +11,6 @@ import gosgd
 from benchmarks.common import worker_threads
 from gosgd.gossip.communication.membership.member import RangeRequest
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
-from gosgd.gossip.methods.gosgd import receiving
 from gosgd.utils.errors import UserError
 
 LOSSLESS = {"rho": 1.0, "compensate": False}
@@ -43,7 +42,7 @@ def train(team, steps, update=None):
 def consensus(team):
     """Deliver all messages, check that the push-sum mass is conserved, and return the mass-weighted mean."""
     for worker in team:
-        worker.queue.poll()
+        worker.algorithm.receive()
     assert sum(worker.mass for worker in team) == TOTAL_MASS
     return sum(worker.flat.vector.double() * (worker.mass / TOTAL_MASS) for worker in team)
 
@@ -242,7 +241,7 @@ def test_a_diverged_worker_waits_for_exact_weights(workers):
     receiver.flat.vector.fill_(torch.nan)
     receiver.queue.status.join_again()
     for worker in (receiver, sender, receiver):
-        receiving.poll(worker.queue, 2)
+        worker.algorithm.poll(2)
     assert torch.equal(receiver.flat.vector, sender.flat.vector)
     assert sender.mass + receiver.mass == TOTAL_MASS
 
@@ -252,8 +251,8 @@ def test_persistent_failures_are_warned_about_once(workers, caplog):
     for _ in range(45):
         receiver.flat.vector[:256].normal_()
         push(sender, receiver)
-        receiver.queue.poll()
-        sender.queue.mint()
+        receiver.algorithm.receive()
+        sender.algorithm.replenish()
     assert receiver.stats()["out_of_range"] == 0.25
     (warning,) = caplog.messages
     assert "25% of the weights" in warning
@@ -317,7 +316,7 @@ def test_buffers_are_exact(workers, compress):
     buffers = slice(sender.flat.parameter_size, None)
     expected = receiver.flat.vector[buffers].lerp(sender.flat.vector[buffers].mul_(1e10), 1 / 3)
     push(sender, receiver)
-    receiver.queue.poll()
+    receiver.algorithm.receive()
     assert torch.equal(receiver.flat.vector[buffers], expected)
     assert sender.count_sent_bytes() == sender.transport.spec.message_bytes()
 
@@ -387,7 +386,7 @@ def test_a_sender_widens_its_range_for_a_receiver_that_it_never_hears_from(worke
     for _ in range(3):
         sender.flat.vector.add_(1e-3 * torch.randn(4096))
         push(sender, receiver)
-        receiver.queue.poll()
+        receiver.algorithm.receive()
         failed.append(receiver.stats()["out_of_range_groups"] - sum(failed))
     assert failed[0] > 24
     assert failed[2] < 4

@@ -9,7 +9,6 @@ from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL_MASS
-from gosgd.gossip.methods.gosgd import leaving, receiving
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 A, B, C, A1, B1, C1 = (WorkerId(rank, generation) for generation in (0, 1) for rank in range(3))
@@ -21,11 +20,11 @@ def say(outcome: str):
 
 def feed(player: Player):
     """Send weights to joining workers, except to those that appear to have a message already."""
-    receiving.bootstrap(player.queue, player.messages + 1)
+    player.algorithm.send_first_weights(player.messages + 1)
 
 
 def attempt(player: Player):
-    outcome = leaving.leave(player.queue, player.messages + 1)
+    outcome = player.algorithm.try_to_leave(player.messages + 1)
     return None if outcome is None else "last" if outcome else "gone"
 
 
@@ -39,7 +38,7 @@ def join(polls: int):
 
 
 def mint(player: Player):
-    player.queue.mint()
+    player.algorithm.replenish()
 
 
 def begin(player: Player):
@@ -48,7 +47,7 @@ def begin(player: Player):
     joining = player.transport.words[control_block.STATE] == State.JOINING
     if joining and first_weights.weights_are_lost(queue) and first_weights.must_restart_training(queue):
         player.transport.words[control_block.STATE] = State.ACTIVE
-        player.queue.mint()
+        player.algorithm.replenish()
         return "began"
     return None
 
@@ -165,16 +164,12 @@ def test_push_sum_mass_forwarded_by_new_worker_is_accounted_for_under_crashes():
     assert explore(programs, 2, crashes=2, mortal=frozenset({A, B1}), **options).ends > 10
 
 
-def refuse(message_id):
-    return False
-
-
 def spoil(player: Player):
-    player.queue.approve = refuse
+    player.diverged = True
 
 
 def heal(player: Player):
-    player.queue.approve = None
+    player.diverged = False
 
 
 def join_again(player: Player):
@@ -188,7 +183,7 @@ def finish(player: Player):
 
 @pytest.mark.parametrize("late", [False, True])
 def test_message_with_diverged_weights_is_not_delivered(late):
-    mine = [meet, spoil, push(1), poll, finish, heal, push(1), finish]
+    mine = [meet, spoil, push(1), poll, finish, heal, push(1), poll, finish]
     theirs = [meet, push(0), poll, finish]
     assert explore({A: mine, B: theirs}, 2, crashes=1, late=late).ends > 10
 
@@ -236,7 +231,7 @@ def test_one_worker_ends_with_all_weight_chunks_when_workers_leave_concurrently(
 def test_joining_worker_is_active_only_after_receiving_all_weight_chunks():
     def state(player: Player):
         active = player.transport.words[control_block.STATE] == State.ACTIVE
-        assert active == all(player.queue.masses)
+        assert active == all(player.algorithm.masses)
         return "active" if active else "joining"
 
     programs = {A: [meet, feed, remove_dead, feed], B: [], B1: [*join(2)[:-1], state]}
@@ -306,35 +301,34 @@ def test_joining_workers_restart_job_after_all_weights_are_lost(crashes):
 class AnnouncesTooEarly(MessageQueue):
     """Deliberately broken: announces a message before writing its payload."""
 
-    def push(self, peer, shares, step, block=0):
-        late, write = [], self.write
-        self.write = lambda *message: late.append(message)
-        pushed = super().push(peer, shares, step, block)
-        self.write = write
+    def try_send(self, *arguments):
+        late = []
+        self.payload.write = lambda *message: late.append(message)
+        pushed = super().try_send(*arguments)
+        del self.payload.write
         for message in late:
-            write(*message)
+            self.payload.write(*message)
         return pushed
 
 
 class ConfirmsTooEarly(MessageQueue):
     """Deliberately broken: acknowledges a message, which releases its slot, before reading it."""
 
-    def _receive(self, peer, block):
-        late, merge = [], self.merge
-        self.merge = lambda *message: late.append(message)
-        received = super()._receive(peer, block)
-        self.merge = merge
-        for message in late:
-            merge(*message)
-        return received
+    def merge(self, message, weight):
+        late = []
+        self.payload.merge = lambda *arguments: late.append(arguments)
+        super().merge(message, weight)
+        del self.payload.merge
+        for arguments in late:
+            self.payload.merge(*arguments)
 
 
 class AddsInPlace(MessageQueue):
     """Deliberately broken: overwrites the running total to which the current acknowledgement refers."""
 
-    def _acknowledge(self, message_id, shares):
-        self._received_counts[message_id.sender.rank] += 1
-        super()._acknowledge(message_id, shares)
+    def _acknowledge(self, message):
+        self._received_counts[message.id.sender.rank] += 1
+        super()._acknowledge(message)
 
 
 class TakesBackTooSoon(MessageQueue):
@@ -377,7 +371,7 @@ def test_push_with_zero_push_sum_mass_sends_nothing():
     """Mass is an integer and halving rounds the sent part down, so a worker with a mass of 1 has nothing to send."""
 
     def mine(player: Player):
-        return player.queue.push(player.queue.peers[0], 0, 1)
+        return player.algorithm.push(player.queue.peers[0], 0, 1)
 
     report = explore({A: [meet, mine], B: [meet]}, 2, lambda ends, ledger: ends[A].outcome, crashes=0)
     assert report.outcomes == {False}

@@ -6,36 +6,32 @@ from types import SimpleNamespace
 
 import pytest
 from support.in_process import InProcess, Meeting
+from support.push_sum import push_sum
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.methods.gosgd.peer_selection import chooser
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.methods.gosgd.push_policy import ByteBudget, ProportionalPushes, RandomPushes
 
 MESSAGE = 1000
 
 
-def read(slot, weight, step, message_id):
-    """Discard a message instead of merging it."""
-
-
-def queues(workers, blocks=1):
-    """Return the message queues of active workers that have equal push-sum mass."""
+def active_workers(workers, blocks=1):
+    """Return active workers that have equal push-sum mass."""
     meeting = Meeting(workers, blocks)
     found = []
     for rank in range(workers):
         transport = InProcess(meeting, rank, 1, slots=4 * blocks)
-        found.append(MessageQueue(transport, TOTAL_MASS // workers, lambda slot, message_id: None, read))
+        found.append(push_sum(transport, TOTAL_MASS // workers))
         transport.words[control_block.STATE] = State.ACTIVE
         transport.appear()
-    for queue in found:
-        queue.discover()
+    for worker in found:
+        worker.discover()
     return found
 
 
-def train(members, policies, merges=1, slow=1, rounds=500):
+def train(members, merges=1, slow=1, rounds=500):
     """Simulate local steps of slightly varying duration, in which worker 0 is `slow` times slower.
 
     With `merges=2`, messages are also merged before the optimizer update, which takes a tenth of a step.
@@ -48,21 +44,20 @@ def train(members, policies, merges=1, slow=1, rounds=500):
     steps, held, shares = [0] * len(members), 0.0, 0
     while turns[0][0] < rounds:
         time, rank, turn = heapq.heappop(turns)
-        queue, policy = members[rank], policies[rank]
+        worker = members[rank]
         duration = generator.uniform(0.9, 1.1) * (slow if rank == 0 else 1)
         if turn < merges:
-            policy.merge_before_update()
+            worker.policy.before_early_merge()
+            worker.receive()
             duration *= 0.1
         else:
             steps[rank] += 1
-            queue.transport.words[control_block.PROCESS_STEPS] += 1
-            policy.push_next(steps[rank])
-            policy.after_step(steps[rank])
-            queue.poll()
+            worker.queue.transport.words[control_block.PROCESS_STEPS] += 1
+            worker.step(steps[rank])
             duration *= 1.0 if merges == 1 else 0.9
         heapq.heappush(turns, (time + duration, rank, turn % merges + 1))
-        held, shares = held + members[0].mass / sum(queue.mass for queue in members), shares + 1
-    return sum(queue.counters.sent for queue in members) / sum(steps), held / shares
+        held, shares = held + members[0].mass / sum(worker.mass for worker in members), shares + 1
+    return sum(worker.queue.counters.sent for worker in members) / sum(steps), held / shares
 
 
 @pytest.mark.slow
@@ -70,10 +65,11 @@ def train(members, policies, merges=1, slow=1, rounds=500):
 @pytest.mark.parametrize("workers, rho, merges", [(2, 0.1, 1), (5, 0.1, 1), (2, 0.1, 2), (5, 0.1, 2), (5, 0.4, 2)])
 @pytest.mark.in_ci("2-0.1-1-1", "5-0.1-2-5", "5-0.4-2-1")
 def test_proportional_sends_keep_message_rate_and_straggler_gains_no_excess_push_sum_mass(workers, rho, merges, slow):
-    members = queues(workers)
+    members = active_workers(workers)
     budget, choose = ByteBudget(None, MESSAGE), chooser("exponential")
-    policies = [ProportionalPushes(one, rho, random.Random(rank), budget, choose) for rank, one in enumerate(members)]
-    rate, held = train(members, policies, merges, slow, rounds=1500)
+    for rank, one in enumerate(members):
+        one.policy = ProportionalPushes(one.queue, rho, random.Random(rank), budget, choose)
+    rate, held = train(members, merges, slow, rounds=1500)
     assert rate == pytest.approx(rho, rel=0.04)
     assert 0.6 / workers < held < 1.2 / workers
 
@@ -85,52 +81,53 @@ def test_proportional_sends_keep_message_rate_and_straggler_gains_no_excess_push
 @pytest.mark.in_ci("*-2.5-*", "*-7.0-*-1")
 def test_message_rate_above_1_sends_multiple_messages_per_step(kind, peers, rho, least, merges):
     """At rho = 7, some messages are skipped because the receiver has not read the previous one."""
-    members = queues(8)
+    members = active_workers(8)
     budget, choose = ByteBudget(None, MESSAGE), chooser(peers)
-    policies = [kind(queue, rho, random.Random(rank), budget, choose) for rank, queue in enumerate(members)]
-    rate, _ = train(members, policies, merges, rounds=150)
+    for rank, one in enumerate(members):
+        one.policy = kind(one.queue, rho, random.Random(rank), budget, choose)
+    rate, _ = train(members, merges, rounds=150)
     assert least < rate < 1.02 * rho
 
 
 def test_skipped_messages_are_counted():
-    sender, *others = queues(8)
+    sender, *others = active_workers(8)
     budget = ByteBudget(2.0 * MESSAGE, MESSAGE)
-    policy = RandomPushes(sender, 7.0, random.Random(0), budget, chooser("uniform"))
-    policy.after_step(1)
-    assert (sender.counters.sent, sender.counters.skipped_bandwidth) == (2, 5)
+    sender.policy = RandomPushes(sender.queue, 7.0, random.Random(0), budget, chooser("uniform"))
+    sender.step(1)
+    assert (sender.queue.counters.sent, sender.queue.counters.skipped_bandwidth) == (2, 5)
     assert sender.mass == pytest.approx(others[0].mass / 3), "three equal parts, one of them kept"
-    policy = RandomPushes(sender, 7.0, random.Random(0), ByteBudget(None, MESSAGE), chooser("uniform"))
-    policy.after_step(2)
-    assert (sender.counters.sent, sender.counters.skipped_unread) == (7, 2)
+    sender.policy = RandomPushes(sender.queue, 7.0, random.Random(0), ByteBudget(None, MESSAGE), chooser("uniform"))
+    sender.step(2)
+    assert (sender.queue.counters.sent, sender.queue.counters.skipped_unread) == (7, 2)
 
 
 def test_unresponsive_peer_does_not_block_pushes_to_other_peers():
-    sender, stopped, *others = queues(5)
-    policy = RandomPushes(sender, 1.0, random.Random(0), ByteBudget(None, MESSAGE), chooser("exponential"))
+    sender, stopped, *others = active_workers(5)
+    sender.policy = RandomPushes(sender.queue, 1.0, random.Random(0), ByteBudget(None, MESSAGE), chooser("exponential"))
     for step in range(1, 41):
-        policy.after_step(step)
-        for queue in (sender, *others):
-            queue.poll()
-    assert stopped.counters.received == 0 and sender.counters.skipped_unread
-    assert [queue.counters.received for queue in others] == [13, 0, 13], "at distances 2 and 4"
+        sender.step(step)
+        for worker in (sender, *others):
+            worker.receive()
+    assert stopped.queue.counters.received == 0 and sender.queue.counters.skipped_unread
+    assert [worker.queue.counters.received for worker in others] == [13, 0, 13], "at distances 2 and 4"
 
 
 def test_bandwidth_limit_skips_messages_without_losing_push_sum_mass(monkeypatch):
     steps = 0
     monkeypatch.setattr("gosgd.gossip.communication.clock.time", SimpleNamespace(monotonic=lambda: steps / 1024))
-    sender, receiver = queues(2)
+    sender, receiver = active_workers(2)
     budget = ByteBudget(20.0 * MESSAGE, MESSAGE)
-    rule = RandomPushes(sender, 1.0, random.Random(0), budget, chooser("uniform"))
+    sender.policy = RandomPushes(sender.queue, 1.0, random.Random(0), budget, chooser("uniform"))
     while steps < 1000:
         steps += 1
         held = sender.mass
-        sent = sender.counters.sent
-        rule.after_step(steps)
-        assert sender.counters.sent > sent or sender.mass == held
-        receiver.poll()
-        sender.poll()
-    assert sender.counters.sent == 20 + 19, "a second's budget at once, and then so many a second"
-    assert sender.counters.skipped_bandwidth == steps - sender.counters.sent
+        sent = sender.queue.counters.sent
+        sender.step(steps)
+        assert sender.queue.counters.sent > sent or sender.mass == held
+        receiver.receive()
+        sender.receive()
+    assert sender.queue.counters.sent == 20 + 19, "a second's budget at once, and then so many a second"
+    assert sender.queue.counters.skipped_bandwidth == steps - sender.queue.counters.sent
     assert sender.mass + receiver.mass == TOTAL_MASS
 
 
@@ -147,14 +144,14 @@ def test_byte_budget_supports_less_than_one_message_per_second(monkeypatch):
 def test_bandwidth_limit_is_reached_but_not_exceeded_at_any_step_time(step_s, allowed):
     step = 0
     clock = SimpleNamespace(now=lambda: step * step_s, simulated_bytes=int)
-    sender, *others = queues(3)
+    sender, *others = active_workers(3)
     budget = ByteBudget(allowed * MESSAGE / step_s, MESSAGE, clock)
-    policy = RandomPushes(sender, 2.0, random.Random(0), budget, chooser("uniform"))
+    sender.policy = RandomPushes(sender.queue, 2.0, random.Random(0), budget, chooser("uniform"))
     for step in range(1, 31):
-        policy.after_step(step)
-        for queue in (*others, sender):
-            queue.poll()
-    assert sender.counters.sent == pytest.approx(30 * min(2, allowed), abs=1)
+        sender.step(step)
+        for worker in (*others, sender):
+            worker.receive()
+    assert sender.queue.counters.sent == pytest.approx(30 * min(2, allowed), abs=1)
 
 
 def test_hierarchical_selection_prefers_peers_on_same_host():
@@ -183,9 +180,9 @@ def test_send_uses_buffer_that_was_added_to_pool_concurrently():
     for member in members:
         member.words[control_block.STATE] = State.ACTIVE
         member.appear()
-    queue = MessageQueue(members[0], TOTAL_MASS, lambda *message: None, lambda *message: None)
-    queue.discover()
-    for peer in queue.peers:
-        assert queue.push(peer, 1, 1)
+    worker = push_sum(members[0], TOTAL_MASS)
+    worker.discover()
+    for peer in worker.queue.peers:
+        assert worker.push(peer, 1, 1)
     words = members[0].words
     assert [words[control_block.details_index(rank, 1) + control_block.SLOT] for rank in range(1, 5)] == [0, 1, 2, 3]

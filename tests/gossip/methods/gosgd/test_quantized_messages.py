@@ -4,13 +4,12 @@ import pytest
 import torch
 from support.gossip_in_process import gossip_workers, make_model, push
 from support.hosts import why_no_nixl
+from support.push_sum import receive
 from support.remote_objects import until
 from torch import nn
 
 import gosgd
 from gosgd.gossip.communication.transports.remote.nixl import Agent
-from gosgd.gossip.methods.gosgd import leaving as joining_and_leaving
-from gosgd.gossip.methods.gosgd import receiving
 from gosgd.gossip.runtime.job import Job
 
 INT8 = {"compress": "int8"}
@@ -28,8 +27,8 @@ def workers():
 def test_a_leaving_worker_hands_over_exact_weights(workers, options):
     heir, leaving = workers(*[options | {"blocks": 3}] * 2)
     expected = heir.flat.vector.lerp(leaving.flat.vector, 0.5)
-    joining_and_leaving.leave(leaving.queue, 0)
-    assert heir.queue.poll() == 3
+    leaving.algorithm.try_to_leave(0)
+    assert receive(heir.algorithm) == 3
     assert torch.equal(heir.flat.vector, expected)
 
 
@@ -40,7 +39,7 @@ def test_int8_error_is_bounded_for_parameters_and_zero_for_buffers(workers, dtyp
     expected = receiver.flat.vector.lerp(sender.flat.vector, 1 / 3)
     random_state = torch.get_rng_state()
     push(sender, receiver)
-    assert receiver.queue.poll() == blocks
+    assert receive(receiver.algorithm) == blocks
     error = (receiver.flat.vector - expected).abs()
     step = sender.flat.vector.abs().max() / 126
     assert step / 20 < error.max() < step / 3 + 4 * torch.finfo(dtype).eps
@@ -54,7 +53,7 @@ def test_model_smaller_than_quantization_group_is_sent_losslessly(workers, block
     sender, receiver = workers(options, options, model=lambda: nn.Linear(2, 1, bias=False))
     expected = receiver.flat.vector.lerp(sender.flat.vector, 1 / 3)
     push(sender, receiver)
-    assert receiver.queue.poll() == blocks
+    assert receive(receiver.algorithm) == blocks
     assert torch.equal(receiver.flat.vector, expected)
 
 
@@ -64,7 +63,7 @@ def test_receivers_share_one_int8_message(workers):
     expected = first.flat.vector.lerp(sender.flat.vector, 1 / 4)
     push(sender, first, second)
     assert len({message.slot for peer in sender.queue.peers for message in peer.pending.values()}) == 3
-    assert first.queue.poll() == second.queue.poll() == 3
+    assert receive(first.algorithm) == receive(second.algorithm) == 3
     assert torch.equal(first.flat.vector, second.flat.vector)
     assert torch.allclose(first.flat.vector, expected, atol=0.01)
 
@@ -75,7 +74,7 @@ def test_int8_message_to_dead_worker_returns_to_sender(workers):
     push(sender, receiver)
     sender.flat.vector.zero_()
     receiver.abandon()
-    sender.queue.remove_dead()
+    sender.algorithm.remove_dead()
     assert (sender.queue.counters.returned, sender.mass) == (1, mass)
     assert torch.allclose(sender.flat.vector, sent / 2, atol=0.025)
 
@@ -86,7 +85,7 @@ def test_a_joining_worker_gets_exact_weights(workers, options):
     joining = gosgd.GoSGD(make_model(), job=Job(2, 2, 2, founder.job.directory, supervised=True), **options)
 
     def let_the_founder_answer():
-        receiving.poll(founder.queue, 0)
+        founder.algorithm.poll(0)
         return False
 
     try:
@@ -103,7 +102,7 @@ def test_stats_report_bytes_and_message_distance_of_int8_message(workers):
     push(sender, receiver)
     messages = sender.queue.peers[0].pending.values()
     nbytes = sum(sender.transport.slot(sender.me, message.slot_descriptor).nbytes for message in messages)
-    receiver.queue.poll()
+    receiver.algorithm.receive()
     stats = receiver.stats()
     assert stats["merged_bytes"] == nbytes < 0.4 * flat.vector.nbytes
     assert sender.options.message_bytes(flat.dimension, torch.float32, flat.dimension - flat.parameter_size) == nbytes
@@ -119,7 +118,7 @@ def test_stats_report_bytes_and_message_distance_of_int8_message(workers):
 def test_network_transfer_size_equals_message_size(workers, monkeypatch, model, padding, options, tolerance):
     monkeypatch.setenv("UCX_TLS", "tcp")
     sender, receiver = workers(*[options | {"blocks": 7, "slots": 7}] * 2, model=model, own_hosts=True)
-    until(lambda: sender.queue.discover() or sender.queue.available(0))
+    until(lambda: sender.algorithm.discover() or sender.queue.available(0))
     until(lambda: all(sender.transport.slot_word(slot, False, receiver.me) is not None for slot in range(7)))
     receiver.flat.vector.lerp_(sender.flat.vector, 0.5)
     sizes, read = [], Agent.read
@@ -130,12 +129,12 @@ def test_network_transfer_size_equals_message_size(workers, monkeypatch, model, 
 
     monkeypatch.setattr(Agent, "read", counted_read)
     expected = receiver.flat.vector.lerp(sender.flat.vector, 1 / 3)
-    mass = receiver.mass + sum(mass // 2 for mass in sender.queue.masses)
+    mass = receiver.mass + sum(mass // 2 for mass in sender.algorithm.masses)
     push(sender, receiver)
 
     def has_arrived():
         for worker in (sender, receiver):
-            receiving.poll(worker.queue, 0)
+            worker.algorithm.poll(0)
         return receiver.mass == mass
 
     until(has_arrived)

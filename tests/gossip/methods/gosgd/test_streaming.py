@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 from support.in_process import InProcess, Meeting
+from support.push_sum import push_sum
 
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.gossip.communication.clock import Clock
@@ -23,7 +24,6 @@ from gosgd.gossip.methods.gosgd.block_stream import BlockStream
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.peer_selection import chooser
-from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.methods.gosgd.push_policy import ByteBudget
 from gosgd.gossip.methods.gosgd.streaming import StreamingPushes
 from gosgd.gossip.simulation.network import Message, Network
@@ -41,12 +41,13 @@ class Cluster(Clock):
         self.network = Network(WORKERS // per_node, MODEL_BYTES / copy_s, latency_s, per_node)
         self.latency_s, self.per_node = latency_s, per_node
         self.messages, self.newest, self.masses = [], {}, []
-        self.queues, self.policies, self.tuners = [], [], []
+        self.queues, self.workers, self.tuners = [], [], []
         meeting = Meeting(WORKERS, BLOCKS)
         for rank in range(WORKERS):
             transport = InProcess(meeting, rank, 1, slots=options.get("slot_limit", 3 * BLOCKS))
             transport.clock, transport.directory = self, SimpleNamespace(path=Path("job"))
-            queue = MessageQueue(transport, TOTAL_MASS // WORKERS, lambda *_: None, lambda *_: None, **options)
+            worker = push_sum(transport, TOTAL_MASS // WORKERS, **options)
+            queue = worker.queue
             transport.status.become_active()
             transport.appear()
             budget = ByteBudget(max_bandwidth, MODEL_BYTES, self)
@@ -55,9 +56,10 @@ class Cluster(Clock):
                 self.tuners.append(AutomaticRate(queue, LinkPacer(queue), 3, None, policy.separates_hosts, 0.1))
                 policy.set_pacer(self.tuners[-1].pacer)
             self.queues.append(queue)
-            self.policies.append(policy)
-        for queue in self.queues:
-            queue.discover()
+            worker.policy = policy
+            self.workers.append(worker)
+        for worker in self.workers:
+            worker.discover()
 
     def now(self):
         return self.network.now
@@ -87,14 +89,15 @@ class Cluster(Clock):
             while deliveries := self.network.advance(time):
                 for delivery in deliveries:
                     self.newest[delivery.key].end = delivery.arrived - self.latency_s
-            queue, policy = self.queues[rank], self.policies[rank]
-            policy.merge_before_update()
+            queue, worker, policy = self.queues[rank], self.workers[rank], self.workers[rank].policy
+            worker.receive()
             step = queue.status.process_steps + 1
             queue.status.set_steps(step, step)
-            policy.after_step(step)
+            policy.count_step()
+            worker.step(step)
             if self.tuners and self.tuners[rank].end_step(time):
                 policy.rho, policy.intra_host_rho = self.tuners[rank].rho, self.tuners[rank].intra_host_rho
-            self.masses.append([WORKERS * queue.mass / TOTAL_MASS for queue in self.queues])
+            self.masses.append([WORKERS * one.mass / TOTAL_MASS for one in self.workers])
             heapq.heappush(turns, (time + step_s(rank), rank))
         return self
 
@@ -136,8 +139,7 @@ def test_a_paused_worker_keeps_streaming():
     cluster = Cluster(0.25)
     for _ in range(40):
         cluster.train(1, lambda rank: 1.0 if rank else math.inf)
-        cluster.queues[0].poll()
-        cluster.policies[0].while_paused(0)
+        cluster.workers[0].idle(0)
     assert cluster.queues[0].counters.sent == cluster.queues[1].counters.sent == 8
 
 
