@@ -25,7 +25,7 @@ from typing import NoReturn, TypeAlias
 from gosgd.gossip.communication.membership.shm_directory import remove_stale
 from gosgd.gossip.runtime.job import REPLICA_DIR_ENV, SHM_DIR_ENV, Job
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.launch.errors import FAILED
+from gosgd.launch.errors import FAILED, FAILED_CHECK, INVALID_INPUT
 from gosgd.launch.process_setup import (
     LAUNCHER_SIGNALS,
     PR_SET_PDEATHSIG,
@@ -46,6 +46,10 @@ _TRACEBACK_GRACE_S = 10.0
 """After a child process dies, how long to wait for this process to raise its own error with a traceback."""
 _EXIT_CODE_TIMEOUT_S = 0.5  # how long to wait for a killed process's exit code after its connections have closed
 _log = logging.getLogger("gosgd")
+
+
+class ChildFailedCheckError(Exception):
+    """A named check has stopped another process of this worker, which has reported it."""
 
 
 class _ForkedProcess:
@@ -129,7 +133,10 @@ def group_processes(count: int, job: Job, command: Command, may_fork: bool = Fal
     except (Exception, SystemExit) as error:
         if not isinstance(error, SystemExit) or error.code:
             _propagate_kill_signal(processes, job)
+            _propagate_failed_check(processes)
         raise
+    else:
+        _propagate_failed_check(processes)
     finally:
         shutting_down.set()
         for process in processes:
@@ -143,7 +150,8 @@ def _watch_child(index: int, process: _Child, shutting_down: threading.Event, jo
     """Wait for a child process, and exit if it fails, since this process could otherwise hang in a collective."""
     exit_code = process.wait()
     if exit_code and not shutting_down.is_set():
-        _log.error("process %d of this worker %s", index, describe_exit(exit_code))
+        if exit_code != FAILED_CHECK:
+            _log.error("process %d of this worker %s", index, describe_exit(exit_code))
         if not shutting_down.wait(_TRACEBACK_GRACE_S):
             _exit_with_child_status(exit_code, job)
 
@@ -154,8 +162,18 @@ def _propagate_kill_signal(processes: Sequence[_Child], job: Job) -> None:
     while time.monotonic() < deadline and any(process.returncode is None for process in processes):
         time.sleep(0.01)
     for process in processes:
-        if _was_killed(process.returncode or 0):
-            _exit_with_child_status(process.returncode, job)
+        if _was_killed(exit_code := process.returncode or 0):
+            _exit_with_child_status(exit_code, job)
+
+
+def _propagate_failed_check(processes: Sequence[_Child]) -> None:
+    if any(process.returncode == FAILED_CHECK for process in processes):
+        raise ChildFailedCheckError
+
+
+def failed_check_exit_code(job: Job) -> int:
+    """Return a worker's exit code after a failed check. Without gosgd's launcher, it is the one that the user sees."""
+    return FAILED_CHECK if job.supervised else INVALID_INPUT
 
 
 def _was_killed(exit_code: int) -> bool:
@@ -172,7 +190,7 @@ def _exit_with_child_status(exit_code: int, job: Job) -> NoReturn:
     if _was_killed(exit_code):
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # do not dump core: the crash was in the child
         os.kill(os.getpid(), -exit_code)
-    os._exit(FAILED)
+    os._exit(failed_check_exit_code(job) if exit_code == FAILED_CHECK else FAILED)
 
 
 def run_in_group(main_fn: Callable[[Job], int]) -> NoReturn:

@@ -22,7 +22,6 @@ from gosgd.launch.errors import (
     DONE,
     FAILED,
     FAILED_AFTER_TRAINING,
-    FAILED_CHECK,
     INVALID_INPUT,
     convert_path_errors,
     print_message,
@@ -31,7 +30,7 @@ from gosgd.launch.errors import (
 from gosgd.launch.process_setup import exit_on_signals, log_to_stderr
 from gosgd.launch.supervisor.job_spec import Command, JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar, format_summary
-from gosgd.launch.workers.group_processes import group_processes
+from gosgd.launch.workers.group_processes import ChildFailedCheckError, failed_check_exit_code, group_processes
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.loop.worker import AfterTrainingError, LoopRunner
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -117,10 +116,19 @@ def create_worker(run: RunConfig, directory: RunDirectory, job: Job, resume: boo
     return _workers[-1]
 
 
+def report_failed_check(directory: RunDirectory, job: Job, error: FailedCheckError) -> None:
+    _record_error(directory, job, error)
+    _print_once(job, str(error))
+
+
 def _reject(job: Job, message: str) -> None:
+    _print_once(job, message)
+    job.abort()
+
+
+def _print_once(job: Job, message: str) -> None:
     if job.supervised or job.directory.claim("said"):
         print_message(message)
-    job.abort()
 
 
 def _record_error(directory: RunDirectory, job: Job, error: Exception) -> None:
@@ -148,9 +156,12 @@ def _train(
             completed = worker.work()
         job.checks.raise_deferred()
     except FailedCheckError as error:
-        _record_error(directory, job, error)
-        _reject(job, str(error))
-        return FAILED_CHECK if job.supervised else INVALID_INPUT, False
+        report_failed_check(directory, job, error)
+        job.abort()
+        return failed_check_exit_code(job), False
+    except ChildFailedCheckError:
+        job.abort()
+        return failed_check_exit_code(job), False
     except JobOverError as error:
         logging.getLogger("gosgd").info("%s", error)
     except DivergedError as error:

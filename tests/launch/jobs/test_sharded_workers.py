@@ -63,6 +63,57 @@ def test_frozen_and_central_weights_are_restored_with_different_shard_count(job)
     assert all(torch.equal(before[name], after[name]) for name in before)
 
 
+ONLY_IN_LAST_PROCESS = """
+import os
+
+import torch
+from torch import nn
+from torch.utils.data import IterableDataset
+
+class Net(nn.Sequential):
+    def __init__(self, shape, classes):
+        super().__init__(nn.Flatten(), nn.Linear(64, classes))
+
+    def forward(self, inputs):
+        if self.training and "GOSGD_SHARD" in os.environ and not hasattr(self, "late"):
+            self.late = nn.Parameter(torch.zeros(1))
+        return super().forward(inputs)
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        offset = int(os.environ["RANK"]) if "GOSGD_SHARD" in os.environ else 0
+        return ((torch.full([64], float(index + offset)), index % 2) for index in range(10_000))
+
+def streams():
+    return Stream(), Stream()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.in_ci("*shard*")
+@pytest.mark.parametrize(
+    ("overrides", "check"),
+    [
+        pytest.param(["train.shard=2", "model={name: 'last:Net'}", "--workers=1"], "unexchanged_tensors", id="shard"),
+        pytest.param(["train.replicate=2", "data={name: 'last:streams', classes: 2}"], "stream_split_twice", id="ddp"),
+    ],
+)
+def test_a_check_that_fails_only_in_the_last_process_stops_the_job(job, overrides, check, capsys):
+    (job / "last.py").write_text(ONLY_IN_LAST_PROCESS)
+    assert main(["train", "small.yaml", "exchange={method: persyn}", "train.steps=120", *overrides]) == 2
+    assert f"add {check} to run.allow" in capsys.readouterr().err
+    assert processes(job) == []
+    assert job_directories() == []
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_run_allow_applies_to_all_processes_of_a_worker(job):
+    (job / "last.py").write_text(ONLY_IN_LAST_PROCESS)
+    streams = "data={name: 'last:streams', classes: 2}"
+    train(streams, "train.replicate=2", "exchange={method: persyn}", "train.steps=2", "run.allow=stream_split_twice")
+
+
 LANGUAGE_MODEL = """
 import torch
 from torch import nn
