@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import InitVar, dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from support.push_sum import ScriptedPushes
@@ -289,7 +289,7 @@ class Scenario:
     def capacity(self) -> int:
         return max(member.rank for member in self.programs) + 1
 
-    @property
+    @cached_property
     def mailboxes(self) -> MailboxLayout:
         return MailboxLayout(self.capacity, self.blocks)
 

@@ -17,7 +17,7 @@ Use status.py and mailboxes.py to read and write a control block.
 
 from __future__ import annotations
 
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS as MAX_BLOCKS
 from gosgd.gossip.communication.membership.member import State as State
@@ -92,6 +92,7 @@ ANNOUNCEMENT_SIZE = 16
 LOST_MASS = 1  # offset of the total push-sum weight of messages that were lost on the way to this peer
 DETAILS_OFFSET = 2
 DETAILS_SIZE = 4
+DETAILS_OFFSETS = DETAILS_OFFSET, DETAILS_OFFSET + DETAILS_SIZE  # of messages with even and odd sequence numbers
 SLOT, MASS, SENDER_STEP, SENT_MASS = range(DETAILS_SIZE)
 TRANSFER_NS = DETAILS_OFFSET + 2 * DETAILS_SIZE  # network transfer time; set only in the receiving host's copy
 DEPARTURE_NS = TRANSFER_NS + 1  # when a paced message may leave for another host, on the sender's clock; otherwise 0
@@ -116,15 +117,28 @@ LOST_BIT = 1 << 63
 """Set by a message's sender if the receiver has exited and it is unknown whether the message was read."""
 
 
-class MailboxLayout(NamedTuple):
-    """Maps (peer rank, block of the model's weights) to the index of a mailbox, which is a one-message queue."""
+class MailboxLayout:
+    """Locates the mailboxes, which are one-message queues, in a control block.
 
-    capacity: int  # maximum number of ranks
-    blocks: int  # number of blocks that the weights are split into
+    Args:
+        capacity: maximum number of ranks.
+        blocks: number of blocks that the weights are split into.
 
-    @property
-    def total(self) -> int:
-        return self.capacity * self.blocks
+    Attributes:
+        announcements: the index of the first word of each announcement, by the peer's rank and the block.
+        acknowledgements: the same for the acknowledgements.
+    """
+
+    def __init__(self, capacity: int, blocks: int) -> None:
+        self.capacity, self.blocks, self.total = capacity, blocks, capacity * blocks
+        first_acknowledgement = acknowledgement_index(self.total, 0)
+        self.announcements = self._by_rank(range(HEADER_SIZE, first_acknowledgement, ANNOUNCEMENT_SIZE))
+        self.acknowledgements = self._by_rank(
+            range(first_acknowledgement, word_count(self.total), ACKNOWLEDGEMENT_SIZE)
+        )
+
+    def _by_rank(self, indices: range) -> list[range]:
+        return [indices[rank * self.blocks : (rank + 1) * self.blocks] for rank in range(self.capacity)]
 
     def of(self, rank: int, block: int) -> int:
         """Return the mailbox index for a peer rank and weight block."""
@@ -148,7 +162,7 @@ def announcement_index(mailbox: int) -> int:
 
 def details_index(mailbox: int, sequence: int) -> int:
     """Return the index of a message's metadata. Odd and even sequence numbers alternate between two locations."""
-    return announcement_index(mailbox) + DETAILS_OFFSET + DETAILS_SIZE * (sequence & 1)
+    return announcement_index(mailbox) + DETAILS_OFFSETS[sequence & 1]
 
 
 def acknowledgement_index(num_mailboxes: int, mailbox: int) -> int:

@@ -62,34 +62,30 @@ class LoadTag(NamedTuple):
 class MailboxReader:
     """Reads one worker's shared record of sent and received messages. In every method, `rank` is the peer's rank."""
 
-    __slots__ = ("_control_block", "_mailboxes")
+    __slots__ = ("_acknowledgements", "_announcements", "_control_block")
 
     def __init__(self, words: ControlBlock, mailboxes: MailboxLayout) -> None:
         self._control_block = words
-        self._mailboxes = mailboxes
+        self._announcements, self._acknowledgements = mailboxes.announcements, mailboxes.acknowledgements
 
     def used_outboxes(self) -> list[tuple[int, int]]:
         """Return (rank, block) for each mailbox through which the worker has ever sent a message."""
-        return self._used_mailboxes(control_block.announcement_index(0), control_block.ANNOUNCEMENT_SIZE)
+        return self._used_mailboxes(self._announcements)
 
     def used_inboxes(self) -> list[tuple[int, int]]:
         """Return (rank, block) for each mailbox through which the worker has ever received a message."""
-        return self._used_mailboxes(
-            control_block.acknowledgement_index(self._mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
-        )
+        return self._used_mailboxes(self._acknowledgements)
 
-    def _used_mailboxes(self, offset: int, stride: int) -> list[tuple[int, int]]:
-        control_words, indices = self._control_block, range(offset, offset + stride * self._mailboxes.total, stride)
-        return [divmod(indices.index(index), self._mailboxes.blocks) for index in indices if control_words[index]]
+    def _used_mailboxes(self, indices: list[range]) -> list[tuple[int, int]]:
+        words = self._control_block
+        return [(rank, block) for rank, row in enumerate(indices) for block, index in enumerate(row) if words[index]]
 
     def announcement(self, rank: int, block: int) -> Announcement:
-        return Announcement.decode(
-            self._control_block[control_block.announcement_index(self._mailboxes.of(rank, block))]
-        )
+        return Announcement.decode(self._control_block[self._announcements[rank][block]])
 
     def details(self, rank: int, block: int, sequence: int) -> MessageDetails:
         """Return a sent message's metadata, which the sender may overwrite once the message is acknowledged."""
-        offset = control_block.details_index(self._mailboxes.of(rank, block), sequence)
+        offset = self._announcements[rank][block] + control_block.DETAILS_OFFSETS[sequence & 1]
         mass_units = self._control_block[offset + control_block.MASS]
         step = self._control_block[offset + control_block.SENDER_STEP]
         slot_descriptor = self._control_block[offset + control_block.SLOT]
@@ -97,42 +93,35 @@ class MailboxReader:
 
     def transfer_s(self, rank: int, block: int) -> float:
         """Return the network transfer time of the latest message, or 0 if the sender is on this host."""
-        return (
-            self._control_block[
-                control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.TRANSFER_NS
-            ]
-            / 1e9
-        )
+        return self._control_block[self._announcements[rank][block] + control_block.TRANSFER_NS] / 1e9
 
     def departure(self, rank: int, block: int) -> float:
         """Return the time of `MailboxWriter.set_departure`."""
-        index = control_block.announcement_index(self._mailboxes.of(rank, block))
+        index = self._announcements[rank][block]
         return self._control_block[index + control_block.DEPARTURE_NS] / 1e9
 
     def load_tag(self, rank: int, block: int) -> LoadTag:
-        index = control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.LOAD_TAG
+        index = self._announcements[rank][block] + control_block.LOAD_TAG
         return LoadTag(*[self._control_block[index + offset] for offset in range(len(LoadTag._fields))])
 
     def reported_transfer_end(self, rank: int, block: int) -> float:
         """Return when the last byte of the latest message from a remote rank left its sender, on the sender's clock."""
-        index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(rank, block))
+        index = self._acknowledgements[rank][block]
         return self._control_block[index + control_block.TRANSFER_END_NS] / 1e9
 
     def has_acknowledged(self, sender: WorkerId, block: int, sequence: int) -> bool:
         """Return whether the worker has acknowledged this message or a later message in the same mailbox."""
-        mailbox = self._mailboxes.of(sender.rank, block)
-        word = self._control_block[control_block.acknowledgement_index(self._mailboxes.total, mailbox)]
+        word = self._control_block[self._acknowledgements[sender.rank][block]]
         return word & ~RECLAIM_OR_PARITY_BIT >= control_block.pack_sequence(sequence, sender.generation)
 
     def sent_mass(self, rank: int, block: int, sequence: int) -> int:
         """Return the total push-sum weight sent to a rank, up to and including message number `sequence`."""
-        return self._control_block[
-            control_block.details_index(self._mailboxes.of(rank, block), sequence) + control_block.SENT_MASS
-        ]
+        offset = self._announcements[rank][block] + control_block.DETAILS_OFFSETS[sequence & 1]
+        return self._control_block[offset + control_block.SENT_MASS]
 
     def received_mass(self, rank: int, block: int) -> int:
         """Return the total push-sum weight of all acknowledged messages from a rank."""
-        index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(rank, block))
+        index = self._acknowledgements[rank][block]
         word = self._control_block[index]
         if not word:
             return 0
@@ -141,9 +130,7 @@ class MailboxReader:
 
     def total_lost_mass(self, rank: int, block: int) -> int:
         """Return the total push-sum weight of the messages to a rank that the sender has declared lost."""
-        return self._control_block[
-            control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.LOST_MASS
-        ]
+        return self._control_block[self._announcements[rank][block] + control_block.LOST_MASS]
 
 
 class MailboxWriter:
@@ -154,32 +141,30 @@ class MailboxWriter:
 
     def __init__(self, words: ControlBlock, mailboxes: MailboxLayout) -> None:
         self._control_block = words
-        self._mailboxes = mailboxes
+        self._announcements, self._acknowledgements = mailboxes.announcements, mailboxes.acknowledgements
         self._fence = load_fence()
 
     def set_departure(self, rank: int, block: int, seconds: float) -> None:
         """Tell the network thread when to send the message that is announced next. 0 means that it is not paced."""
-        index = control_block.announcement_index(self._mailboxes.of(rank, block))
+        index = self._announcements[rank][block]
         self._control_block[index + control_block.DEPARTURE_NS] = round(seconds * 1e9)
 
     def set_load_tag(self, rank: int, block: int, tag: LoadTag) -> None:
         """Tag the message that is announced next. The receiver must have acknowledged the previous one."""
-        start = control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.LOAD_TAG
+        start = self._announcements[rank][block] + control_block.LOAD_TAG
         for index, word in enumerate(tag, start):
             self._control_block[index] = word
 
     def announce(self, receiver: WorkerId, block: int, sequence: int, details: MessageDetails, sent_mass: int) -> None:
         """Notify the receiver of a message. `sent_mass` is the cumulative push-sum weight, including this message."""
-        mailbox = self._mailboxes.of(receiver.rank, block)
-        offset = control_block.details_index(mailbox, sequence)
+        index = self._announcements[receiver.rank][block]
+        offset = index + control_block.DETAILS_OFFSETS[sequence & 1]
         self._control_block[offset + control_block.SLOT] = details.slot_descriptor
         self._control_block[offset + control_block.MASS] = details.shares
         self._control_block[offset + control_block.SENDER_STEP] = details.step
         self._control_block[offset + control_block.SENT_MASS] = sent_mass & UINT64_MASK
         self._fence()
-        self._control_block[control_block.announcement_index(mailbox)] = control_block.pack_sequence(
-            sequence, receiver.generation
-        )
+        self._control_block[index] = control_block.pack_sequence(sequence, receiver.generation)
 
     def acknowledge(self, sender: WorkerId, block: int, sequence: int, received_mass: int, ack_count: int) -> None:
         """Tell the sender that its message has been read.
@@ -189,7 +174,7 @@ class MailboxWriter:
             ack_count: number of messages in that total. Its parity selects which of two words stores `received_mass`,
                 so that the word that peers may be reading is not overwritten.
         """
-        index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(sender.rank, block))
+        index = self._acknowledgements[sender.rank][block]
         buffer_index = ack_count % 2
         self._control_block[index + control_block.RECEIVED_MASS + buffer_index] = received_mass & UINT64_MASK
         self._fence()
@@ -199,16 +184,16 @@ class MailboxWriter:
 
     def report_transfer_end(self, rank: int, block: int, seconds: float) -> None:
         """Record the time for `reported_transfer_end`. It reaches the sender with the acknowledgement."""
-        index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(rank, block))
+        index = self._acknowledgements[rank][block]
         self._control_block[index + control_block.TRANSFER_END_NS] = round(max(0.0, seconds) * 1e9)
 
     def mark_reclaimed(self, receiver: WorkerId, block: int, sequence: int) -> None:
         """Mark an unread message as reclaimed, meaning that the sender has merged it back into its own weights."""
-        index = control_block.announcement_index(self._mailboxes.of(receiver.rank, block))
+        index = self._announcements[receiver.rank][block]
         self._control_block[index] = control_block.pack_sequence(sequence, receiver.generation) | RECLAIM_OR_PARITY_BIT
 
     def mark_lost(self, receiver: WorkerId, block: int, sequence: int, mass_units: int) -> None:
-        index = control_block.announcement_index(self._mailboxes.of(receiver.rank, block))
+        index = self._announcements[receiver.rank][block]
         lost_mass_index = index + control_block.LOST_MASS
         self._control_block[lost_mass_index] = (self._control_block[lost_mass_index] + mass_units) & UINT64_MASK
         self._fence()

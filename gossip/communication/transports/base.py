@@ -60,7 +60,7 @@ class Transport(MemberTable):
     def status(self) -> OwnStatus:
         return OwnStatus(self.words, self.blocks)
 
-    @property
+    @cached_property
     def mailbox_layout(self) -> MailboxLayout:
         return MailboxLayout(self.capacity, self.blocks)
 

@@ -26,13 +26,9 @@ def default_block_count(dimension: int) -> int:
     return min(MAX_DEFAULT_BLOCKS, max(1, dimension // _MIN_BLOCK_NUMEL))
 
 
-def _format(descriptor: int) -> int:
-    return descriptor >> _FORMAT_SHIFT & _FORMAT_MASK
-
-
 def is_compressed(descriptor: int) -> bool:
     """Return whether a message uses `exchange.compress`."""
-    return _format(descriptor) != _EXACT
+    return descriptor >> _FORMAT_SHIFT & _FORMAT_MASK != _EXACT
 
 
 def with_block(descriptor: int, block: int) -> int:
@@ -73,7 +69,7 @@ class VectorSpec:
     def slot_dtype(self) -> torch.dtype:
         return torch.uint8 if self.slot_bytes else self.dtype
 
-    @property
+    @cached_property
     def block_size(self) -> int:
         """Number of elements per block. The last block may be shorter."""
         return -(-self.dimension // self.blocks)
@@ -117,8 +113,9 @@ class VectorSpec:
         block = descriptor >> _BLOCK_SHIFT
         if block >= self.blocks:
             raise ValueError(f"got a message with block {block}, expected 0 to {self.blocks - 1}")
-        if not is_compressed(descriptor):
+        message_format = descriptor >> _FORMAT_SHIFT & _FORMAT_MASK
+        if message_format == _EXACT:
             return slot[: self.block_size]
-        if self.wire_format is None or _format(descriptor) != _COMPRESSED:
-            raise ValueError(f"got a message in format {_format(descriptor)}, expected one that this worker sends")
+        if self.wire_format is None or message_format != _COMPRESSED:
+            raise ValueError(f"got a message in format {message_format}, expected one that this worker sends")
         return self.wire_format.view(slot, block)

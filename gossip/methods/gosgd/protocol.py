@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
 
-from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.mailboxes import Announcement, MailboxReader, MailboxWriter, MessageDetails
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
@@ -79,15 +78,11 @@ class MessageQueue(Peers[Peer]):
         self.transit_steps = transit_steps
         self.counters = Counters()
         self._catch_up_until = 0  # until this step, blocks that waited for a busy peer may leave in a burst
-        num_blocks = transport.blocks
         self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
         self._completions = CompletionQueue(blocking=transport.clock.simulated)
         # For each weight block, the index of the shared-memory word in which a peer signals a message to this worker.
-        self._inbox_indices = [
-            (block, control_block.announcement_index(self._mailboxes.of(transport.me.rank, block)))
-            for block in range(num_blocks)
-        ]
+        self._inbox_indices = [*enumerate(self._mailboxes.announcements[transport.me.rank])]
         self._workers_to_clean_up = transport.ended_predecessors()
         # Message counts and push-sum weight sent and received so far, with one entry per peer and weight block.
         self._sequence_numbers = [0] * self._mailboxes.total
