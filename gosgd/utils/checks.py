@@ -30,10 +30,10 @@ CHECKS = {
     "different_held_out_data": "The workers hold different held-out sets, and the metrics would cover only one.",
     "incomplete_final_model": "A worker has finished training, but neither its last message nor a checkpoint has"
     " brought its weights into the final model. The model is saved all the same.",
-    "inexact_recovery": "After a restart or a resume, `gosgd run` has not restored some of the script's state. The job"
-    " finishes and saves its results all the same.",
+    "inexact_recovery": "After a restart or a resume, `gosgd run` has not restored some of the script's state, or the"
+    " script has saved the wrong weights. The job finishes and saves its results all the same.",
     "loaded_weights": "The script loads weights during training, as in a roll-back, but `p2p`, `async_diloco` or"
-    " `exchange.trace` cannot keep them.",
+    " `exchange.trace` cannot keep them, or only some workers of a collective method load them.",
     "low_precision_weights": "An optimizer of gosgd or PyTorch would update 16-bit weights, and lose small updates to"
     " rounding.",
     "no_volume": "`gosgd launch kubernetes` would put the run directory on storage that is deleted with its pod.",
@@ -42,7 +42,7 @@ CHECKS = {
     "separate_models": "The topology never brings some workers together, so they would train separate models.",
     "unexchanged_tensors": "Training changes a parameter that is not exchanged, or never steps the exchange.",
     "unreachable_workers": "Workers of an asynchronous job have started on different hosts, but cannot reach each other"
-    " within `exchange.start_timeout_s`.",
+    " within `exchange.start_timeout_s`, or have finished the job on separate sides of a network partition.",
     "selection_on_test_data": "`train.monitor` would select the best model on the test set, so its test score would be"
     " too optimistic.",
     "omitted_held_out_data": "With the partition `own`, the process that evaluates cannot load the held-out set of"
