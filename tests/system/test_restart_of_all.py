@@ -1,11 +1,14 @@
 """All workers restart together: from checkpoints, or with gossip from published weights."""
 
+import contextlib
 import os
 import re
 import signal
 
 import pytest
+from support.cluster_of_hosts import Cluster
 from support.commands import main
+from support.hosts import why_no_nixl
 from support.launching import PARTS, job_directories, meanwhile, pid_of, processes, steps_made, under_torchrun, until
 from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
@@ -14,7 +17,7 @@ from gosgd.configs import dump
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.job_membership import JobMembership
-from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line, read_lines
 
 OPTIONS = ("train.steps=300", "run.checkpoint_every=10", "run.eval_every=0")
 FULLY_SYNC, EASGD = "exchange={method: fully_sync}", "exchange={method: easgd, tau: 4}"
@@ -125,6 +128,25 @@ def test_a_gossip_job_whose_workers_all_die_continues_near_its_last_checkpoint(j
     metrics = lines(job / "run" / "workers" / "0" / "metrics.jsonl")
     assert next(line["job_step"] for line in metrics if line["time"] > killed) > 20
     check_result(job)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+def test_gossip_workers_on_several_hosts_continue_from_a_checkpoint_after_the_last_evaluation(job):
+    metrics = job / "run" / "workers" / "0" / "metrics.jsonl"
+    with contextlib.ExitStack() as stack:
+        hosts = Cluster(job, 2)
+        stack.callback(hosts.end)
+        hurried = "optimizer={name: 'support.frequent_checkpoints:HurriedSGD', lr: 0.1}"
+        hosts.start_all("small.yaml", hurried, "train.steps=1000000", "run.eval_every=300", "run.log_every=1")
+        until(lambda: read_last_line(metrics).get("job_step", 0) > 360)
+        for pid in [pid_of(job, rank) for rank in range(2)]:
+            os.kill(pid, signal.SIGKILL)
+        killed_at = read_last_line(metrics)["job_step"]
+        until(lambda: sum("averaged_steps" in line for line in read_lines(metrics)) == 2)
+    _, restarted = (line for line in read_lines(metrics) if "averaged_steps" in line)
+    assert restarted["job_step"] > killed_at - 40
 
 
 FORGETFUL = """

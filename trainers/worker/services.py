@@ -354,7 +354,8 @@ class WorkerServices:
         run_options = self.options.run
         self._recorder.switch("checkpoint")
         # Another host may still be downloading the snapshot of the last evaluation, which this would overwrite.
-        may_be_downloading = run_options.eval_every and self.exchange.publishing.budget is not None
+        budget = self.exchange.publishing.budget
+        (may_be_downloading,) = self._shard.agree(budget is not None and time.monotonic() < budget.downloads_end)
         if not (may_be_downloading and run_options.checkpoint_every == "auto"):
             with self._timer.pausing():
                 self._traits.checkpoint_is_due(self._global_step)

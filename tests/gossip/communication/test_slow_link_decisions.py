@@ -28,6 +28,7 @@ def test_snapshots_get_only_the_time_that_training_leaves(busy_s, download_s, li
     if budget.probe_bytes:
         budget.record_probe(budget.probe_bytes, budget.probe_bytes / 1e6)
     assert budget.is_exceeded != is_allowed
+    assert download_s < budget.downloads_end - 100 <= 3 * download_s or not is_allowed
 
 
 def test_the_latency_of_small_messages_is_not_mistaken_for_a_slow_link():

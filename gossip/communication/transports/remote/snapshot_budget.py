@@ -12,6 +12,8 @@ _NEGLIGIBLE_S, _NEGLIGIBLE_FRACTION = 0.25, 0.04
 """A download may take this long, or this fraction of the time, even if training fills the link."""
 _MAX_UTILIZATION = 0.6
 """Otherwise, training and the download together must leave the link idle for the rest of the time."""
+_SLOWDOWN_BY_TRAINING = 3
+"""A download that shares the link with training takes at most about this many times as long."""
 _MAX_SPANS = 256
 
 
@@ -24,11 +26,13 @@ class SnapshotBudget:
     Attributes:
         step: if set, one snapshot per worker is wanted, of this global step or later. Otherwise all new ones are.
         probe_bytes: size of the next probe, or 0 if none is needed.
+        downloads_end: the time until which another host may be downloading this worker's snapshot.
     """
 
     def __init__(self, now: float) -> None:
         self.step: int | None = None
         self.probe_bytes = 0
+        self.downloads_end = now
         self._needed_rate = self._message_rate = self._probed_rate = 0.0  # in bytes per second
         self._bytes_until_probe = 0
         self._busy_spans: deque[tuple[float, float]] = deque(maxlen=_MAX_SPANS)
@@ -72,6 +76,9 @@ class SnapshotBudget:
         needs_probe = self._message_rate < self._needed_rate and self._bytes_until_probe <= 0
         self.probe_bytes = PROBE_BYTES if needs_probe else 0
         self.step = step
+        # On a link that is slower than needed, there is no download.
+        slowest_rate = max(self._message_rate, self._probed_rate, self._needed_rate)
+        self.downloads_end = now + (_SLOWDOWN_BY_TRAINING * nbytes / slowest_rate if self._needed_rate else 0.0)
         self.start_interval(now)
 
     def lift(self) -> None:
