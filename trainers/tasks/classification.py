@@ -100,7 +100,9 @@ class Classification(Task):
 
     def test_loss(self, outputs: Any, batch: Batch) -> Tensor:
         targets = get_targets(batch)
-        return functional.cross_entropy(self._validated_logits(outputs, targets), targets, reduction="sum")
+        logits = self._validated_logits(outputs, targets)
+        logits = logits.to(torch.promote_types(logits.dtype, torch.float32))  # a 16-bit sum has only three digits
+        return functional.cross_entropy(logits, targets, reduction="sum")
 
     def metrics(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
         targets = get_targets(batch)
