@@ -37,7 +37,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         nargs="*",
         default=[],
         metavar="key=value",
-        help="override a configuration key: data.*, task.*, train.precision or run.device",
+        help="override a configuration key: data.*, task.*, train.precision, run.device or run.allow",
     )
     parser.add_argument(
         "--json", metavar="FILE|-", help="write the metrics to this JSON file; use - for standard output"

@@ -22,8 +22,10 @@ from gosgd.trainers.evaluation.evaluation_data import evaluation_data
 from gosgd.trainers.evaluation.held_out_metrics import mean_metrics, metric_sums
 from gosgd.trainers.evaluation.held_out_sets import fingerprint, load_held_out_set
 from gosgd.trainers.evaluation.trained_model import TrainedModel, move_to_gpu
+from gosgd.trainers.run_data import load_run_data
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.trainers.torch_settings.rng_state import preserve_rng_state
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError, one_line
 
 _PREPROCESSING_OPTIONS = (
@@ -42,6 +44,7 @@ _PREPROCESSING_OPTIONS = (
 _TRAIN_PATH_OPTIONS = ("path", "root")
 _TEST_PATH_OPTIONS = ("test_path", "test_root")
 _SPLIT_OPTIONS = ("test_fraction", "validation_fraction", "split_seed")
+_OTHER_KEYS = ("train.precision", "run.device", "run.allow")
 
 
 @dataclass
@@ -64,6 +67,7 @@ def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Eva
     """
     run = _with_overrides(trained, overrides)
     data = evaluation_data(run.data, trained)
+    _check_split(run, trained)
     task = tasks.build(run.task, data)
     model = trained.load()
     data.input_dtype = input_dtype(model)
@@ -113,6 +117,7 @@ def _held_out_sets(run: RunConfig, trained: TrainedModel, data: Data) -> tuple[l
             datasets.append(load_held_out_set(run, data, rank, world_size))
         except (UserError, OSError) as error:
             warnings.append(f"the metrics omit the held-out set of worker {rank}: {one_line(str(error))}")
+            Checks(run.run.allow).fail("omitted_held_out_data", f"{warnings[-1]}; make it readable on this host")
     reference_fingerprint = fingerprint(data)
     if any(fingerprint(dataset) != reference_fingerprint for dataset in datasets):
         return datasets, warnings
@@ -125,9 +130,9 @@ def _with_overrides(trained_model: TrainedModel, overrides: Sequence[str]) -> Ru
     run = load(trained_model.directory.resolved, overrides, RunConfig).config
     override_keys = [override.partition("=")[0].strip() for override in overrides]
     for key in override_keys:
-        if key.partition(".")[0] not in ("data", "task") and key not in ("train.precision", "run.device"):
+        if key.partition(".")[0] not in ("data", "task") and key not in _OTHER_KEYS:
             raise UserError(
-                f"got {key}, expected a key that evaluation can override: data.*, task.*, train.precision or run.device"
+                f"got {key}, expected a key that evaluation can override: data.*, task.*, {', '.join(_OTHER_KEYS)}"
             )
     if isinstance(run.data, CustomData):
         return run
@@ -152,11 +157,30 @@ def _first_changed_option(data: Any, training_config: Any, options: Sequence[str
     return next((name for name in explicit_options if getattr(data, name) != getattr(training_config, name)), None)
 
 
+def _check_split(run: RunConfig, trained: TrainedModel) -> None:
+    """Stop if the overrides take held-out samples from the run's training set, and not from a separate split."""
+    stored = trained.run.data
+    option = _first_changed_option(run.data, stored, _SPLIT_OPTIONS)
+    if run.data.held_out == "validation" and stored.held_out != "validation":
+        option = "held_out"
+    if option is None or _first_changed_option(run.data, stored, _TRAIN_PATH_OPTIONS):
+        return
+    as_trained = {name: getattr(stored, name) for name in ("held_out", *_SPLIT_OPTIONS) if hasattr(stored, name)}
+    before = _training_set_size(run.model_copy(update={"data": run.data.model_copy(update=as_trained)}))
+    if option == "split_seed" or _training_set_size(run) < before:
+        Checks(run.run.allow).fail(
+            "evaluation_on_training_data",
+            f"data.{option}: got {getattr(run.data, option)}, expected {getattr(stored, option) or 'test'} as in"
+            " training, because the model was trained on some of these samples; remove the override",
+        )
+
+
+def _training_set_size(run: RunConfig) -> int:
+    whole = {"train_samples": None} if hasattr(run.data, "train_samples") else {}
+    return load_run_data(run.model_copy(update={"data": run.data.model_copy(update=whole)})).train_size() or 0
+
+
 def _data_override_warnings(data: Any, training_config: Any) -> Iterator[str]:
-    if data.held_out == "validation" and training_config.held_out != "validation":
-        yield "the run has held out no validation samples, so the model may have been trained on these"
-    elif option := _first_changed_option(data, training_config, _SPLIT_OPTIONS):
-        yield f"data.{option} differs from that of the run, so the model may have been trained on these samples"
     for train_option, test_option in zip(_TRAIN_PATH_OPTIONS, _TEST_PATH_OPTIONS, strict=True):
         if (
             hasattr(data, test_option)

@@ -18,6 +18,7 @@ from gosgd.trainers.data.custom.custom_dataset import reload_worker_shard
 from gosgd.trainers.evaluation.held_out_digest import sample_checksums
 from gosgd.trainers.run_files.run_summary import WorkerCoverage
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import one_line
 
 
@@ -46,6 +47,9 @@ class HeldOutSets:
     Args:
         fingerprints: size and checksums of each rank's set, or None if that worker has not started. Empty if all
             workers use the same dataset.
+
+    Attributes:
+        checks: if set, a set that cannot be loaded stops the job.
     """
 
     def __init__(
@@ -61,6 +65,7 @@ class HeldOutSets:
         self._rank = rank
         self._fingerprints = fingerprints
         self._warn = warn
+        self.checks: Checks | None = None
         self._data_by_rank: dict[int, Data | None] = {rank: data}
         known_fingerprints = [entry for entry in fingerprints if entry is not None]
         self.differ_by_worker = any(entry != known_fingerprints[0] for entry in known_fingerprints)
@@ -75,11 +80,15 @@ class HeldOutSets:
 
     def batches(self, most: int | None = None) -> Iterator[Batch]:
         """Yield batches from all workers' held-out sets, optionally limited to about `most` samples in total."""
-        for rank in range(len(self._fingerprints)) if self.differ_by_worker else [self._rank]:
-            if rank not in self._data_by_rank:
-                self._data_by_rank[rank] = self._load_peer_set(rank)
+        self.load_all()
+        for rank in sorted(self._data_by_rank):
             if (data := self._data_by_rank[rank]) is not None:
                 yield from data.test_batches(self._rank_sample_limit(most, rank))
+
+    def load_all(self) -> None:
+        for rank in range(len(self._fingerprints)) if self.differ_by_worker else ():
+            if rank not in self._data_by_rank:
+                self._data_by_rank[rank] = self._load_peer_set(rank)
 
     def coverage(self) -> WorkerCoverage:
         """Return how many workers' sets were evaluated, and the ranks whose sets could not be loaded."""
@@ -103,9 +112,12 @@ class HeldOutSets:
             problem = "it returns other samples than in that worker"
         except Exception as error:  # the user's code may raise anything if the files exist only on another host
             problem = one_line(str(error))
-        self._warn(
-            f"warning: the metrics of the consensus model omit the held-out set of worker {rank}, because worker"
+        message = (
+            f"the metrics of the consensus model omit the held-out set of worker {rank}, because worker"
             f" {self._rank} cannot load it by calling {self._run.data.path} with RANK={rank}: {problem}; make it"
             " readable there, or use a synchronous method without exchange.local"
         )
+        if self.checks is not None:
+            self.checks.fail("omitted_held_out_data", message)
+        self._warn(f"warning: {message}")
         return None

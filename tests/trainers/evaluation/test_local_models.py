@@ -4,6 +4,7 @@ import math
 from pathlib import Path
 
 import pytest
+from support.commands import main
 from support.hospitals import JOB, ON_TEST_DATA, SHARED, check_summary, held_out, local_weights, metrics, saved_weights
 from support.train_workers import train as train_workers
 
@@ -97,13 +98,22 @@ def test_resumed_job_reports_fresh_local_model_metrics(steps):
 
 
 @pytest.mark.slow
-def test_a_test_set_that_the_evaluating_worker_cannot_load_is_reported(caplog):
-    train(GOSSIP, "data.private=true")
+def test_a_test_set_that_the_evaluating_worker_cannot_load_stops_the_job_before_training(capfd):
+    assert main(["train", "job.yaml", GOSSIP, "data.private=true"]) == 2
+    assert "add omitted_held_out_data to run.allow" in capfd.readouterr().err
+    assert not Path("run/workers/0/metrics.jsonl").exists()
+
+
+@pytest.mark.slow
+def test_an_allowed_omission_of_a_test_set_is_reported(caplog):
+    assert main(["train", "job.yaml", GOSSIP, "data.private=true", "run.allow=omitted_held_out_data"]) == 0
     run = gosgd.open_run("run")
     assert "pooled over only 1 of 2 workers" in format_summary(run.summary, run.path)
     assert any("omit the held-out set of worker" in text for _, text in RunDirectory(run.path).notices())
     run.evaluate()
     assert "omit the held-out set of worker 1" in caplog.text
+    with pytest.raises(ValueError, match="add omitted_held_out_data"):
+        run.evaluate("run.allow=[]")
 
 
 def test_diverged_local_model_makes_mean_loss_nan():

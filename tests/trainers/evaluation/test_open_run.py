@@ -177,8 +177,10 @@ def test_new_text_is_evaluated_without_training_corpus():
         ("data.test_path=odd.csv", 2, "got the class 'aa', expected one of the model's classes"),
         ("data.test_path=none.csv", 2, "data.test_path: found no file"),
         ("--json=none/out.json", 2, "expected a file in a folder that exists"),
-        ("data.held_out=validation", 0, "may have been trained on these"),
-        ("data.split_seed=1", 0, "may have been trained on these"),
+        ("data.held_out=validation", 2, "add evaluation_on_training_data to run.allow"),
+        ("data.split_seed=1", 2, "was trained on some of these samples"),
+        ("data.test_fraction=0.5", 2, "was trained on some of these samples"),
+        ("data.validation_fraction=0.5", 0, ""),
         ("data.path=./data/rows.csv", 0, "set data.test_path instead"),
     ],
 )
