@@ -19,6 +19,8 @@ class RunOptions(Config):
     Attributes:
         dir: run directory; runs/NAME by default.
         workers: number of workers to start; the command line can override it.
+        nodes: number of nodes among which `gosgd launch` divides the workers. It then needs no layout on its command
+            line, and rejects a different one. `gosgd compare` sets this to the cluster that it has compared.
         device: `auto`: each worker uses one GPU of its host, or the CPU if there is none; `cpu`: always the CPU;
             `cuda`: like `auto`, but training without a usable GPU is an error.
         workers_per_device: number of workers that share a GPU; `auto`: distribute the workers evenly over all GPUs.
@@ -45,6 +47,7 @@ class RunOptions(Config):
 
     dir: str | None = None
     workers: int = Field(default=1, ge=1)
+    nodes: int | None = Field(default=None, ge=1)
     device: Literal["auto", "cpu", "cuda"] = "auto"
     workers_per_device: Literal["auto"] | Annotated[int, Field(ge=1)] = "auto"
     max_workers: int = Field(default=_DEFAULT_MAX_WORKERS, ge=1, le=MAX_WORKERS)

@@ -10,12 +10,13 @@ from benchmarks.common import report
 from benchmarks.common.train_command import ROOT
 from benchmarks.papers.result_pages import spread
 from benchmarks.time_to_loss import tables
-from gosgd.launch.experiments.compare.rows import POWERSGD, THIS_JOB
-from gosgd.launch.experiments.compare.verdict import format_range
+from gosgd.launch.experiments.report.verdict import format_range
 
 PAGES = (ROOT / "README.md", ROOT / "docs/results/language_model.md")
 STORED = ROOT / "benchmarks/results/study"
 Record = dict[str, Any]
+POWERSGD, THIS_JOB = "DDP PowerSGD", "this job"
+"""The names of these rows in the stored results."""
 
 
 class Case(NamedTuple):

@@ -1,8 +1,8 @@
-"""`gosgd compare`: find out which method beats DDP on a cluster, by how much, and what to launch.
+"""`gosgd compare`: find out which method beats the best baseline on a cluster, by how much, and what to launch.
 
 examples:
   gosgd compare slow_cluster
-  gosgd compare job.yaml --hosts 8 --bandwidth 1Gbit/s --step-time 1s --model-size 500MB
+  gosgd compare job.yaml --hosts 8 --bandwidth 1Gbit/s --step-time 1s --shrink model.width=48 train.steps=150
   gosgd compare job.yaml --seeds 3 --tune optimizer.lr=0.016,0.032,0.064,...
   gosgd compare job.yaml --methods DDP,GoSGD,easgd
 
@@ -26,6 +26,15 @@ _MAX_SEEDS = 100
 def add_arguments(parser: ArgumentParser) -> None:
     add_config_arguments(parser)
     parser.add_argument("--out", type=Path, metavar="DIR", help="directory for the results (default: runs/NAME)")
+    parser.add_argument(
+        "--shrink",
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="key=value",
+        help="overrides for the trials only, such as a smaller model and fewer steps; times and bytes still follow the"
+        " job's own model",
+    )
     add_option_with_default(parser, "--seeds", 1, "N", "train each row with N seeds, starting at the job's")
     parser.add_argument(
         "--tune",
@@ -51,7 +60,7 @@ def run(args: Namespace) -> int:
     methods = [name for word in args.methods if "=" not in word for name in word.split(",") if name]
     import_torch()
     from gosgd.configs.loader import with_values
-    from gosgd.launch.experiments.compare.command import compare
+    from gosgd.launch.experiments.compare.command import Options, compare
     from gosgd.launch.supervisor.fork_server import ForkServer
 
     with ForkServer() as fork_server:  # before any code of the user is imported
@@ -64,6 +73,12 @@ def run(args: Namespace) -> int:
             )
         if workers == 1:
             raise UserError("got one worker, expected several; add --workers 8, or set run.workers")
+        if simulate.gpus_per_worker is not None:
+            raise UserError(
+                f"got simulate.gpus_per_worker={simulate.gpus_per_worker}, expected the layout of the real job; set"
+                " train.replicate instead"
+            )
         cluster = {"simulate": simulate.model_dump(exclude_defaults=True), "run.workers": workers}
         job = with_values(job, cluster | {"name": job.config.name})
-        return compare(job, args.out, methods, args.seeds, args.tune, args.ignore_changed_files, fork_server)
+        options = Options(args.out, args.shrink, methods, args.seeds, args.tune, args.ignore_changed_files)
+        return compare(job, options, fork_server)

@@ -2,6 +2,7 @@
 
 examples:
   gosgd launch slurm job.yaml --nodes 4 --gpus-per-node 8 --time 12:00:00
+  gosgd launch slurm runs/compared/best.yaml --time 12:00:00
   gosgd launch slurm train.py --nodes 4 --gpus-per-node 8 -- --epochs 3
   gosgd launch kubernetes job.yaml --nodes 4 --gpus-per-node 8 --image registry.example/team/train:1 \\
       --storage-claim training
@@ -47,8 +48,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         subparser.add_argument(
             "overrides", nargs="*", default=[], metavar="key=value", help="override a configuration key in CONFIG"
         )
-        subparser.add_argument("--nodes", type=int, required=True, metavar="N", help=f"number of {node_term}s")
-        per_node_group = subparser.add_mutually_exclusive_group(required=True)
+        subparser.add_argument("--nodes", type=int, metavar="N", help=f"number of {node_term}s (default: run.nodes)")
+        per_node_group = subparser.add_mutually_exclusive_group()
         per_node_group.add_argument(
             "--gpus-per-node", type=int, metavar="G", help=f"GPUs per {node_term}; one worker runs on each GPU"
         )

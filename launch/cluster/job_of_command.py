@@ -12,6 +12,7 @@ from gosgd.launch.cluster.elastic import check_elastic_support
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.yaml_job import YamlJob, load_yaml_job
 from gosgd.launch.errors import print_message
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.sampling.loader_process import default_loader_workers
 from gosgd.utils.errors import UserError
@@ -51,6 +52,36 @@ def _with_cpus(job: NodeJob, cpus: int | None, cpus_flag: str) -> NodeJob:
     return replace(job, cpus=cpus)
 
 
+def _require_layout(args: Namespace) -> None:
+    if args.nodes is None or (args.gpus_per_node is None and args.workers_per_node is None):
+        missing = "--nodes" if args.nodes is None else "--gpus-per-node or --workers-per-node"
+        raise UserError(f"got no {missing}, expected the layout of the cluster, as in --nodes 4 --gpus-per-node 8")
+
+
+def _layout(args: Namespace) -> tuple[int, int | None, int | None]:
+    """Return the nodes, and the workers or the GPUs of each. If the job has `run.nodes`, the options must agree."""
+    run = read_run_config(args.config, args.overrides).config
+    nodes, workers = run.run.nodes, run.run.workers
+    if nodes is None:
+        _require_layout(args)
+        return args.nodes, args.workers_per_node, args.gpus_per_node
+    if workers % nodes:
+        raise UserError(f"run.workers: got {workers}, expected a multiple of run.nodes = {nodes}; change one of them")
+    gpus = workers // nodes * run.train.processes
+    for flag, given, expected in (
+        ("--nodes", args.nodes, nodes),
+        ("--gpus-per-node", args.gpus_per_node, gpus),
+        ("--workers-per-node", args.workers_per_node, workers // nodes),
+    ):
+        if given not in (None, expected):
+            raise UserError(
+                f"{flag}: got {given}, expected {expected}, because the job has run.nodes = {nodes} and run.workers ="
+                f" {workers}; remove the option, or for a different cluster, override these keys or add run.nodes=null"
+            )
+    uses_cpus = args.workers_per_node is not None or (run.run.device == "cpu" and args.gpus_per_node is None)
+    return (nodes, workers // nodes, None) if uses_cpus else (nodes, None, gpus)
+
+
 def _build_job(args: Namespace) -> NodeJob:
     options = {field: value for field in OPTIONS if (value := getattr(args, field, None)) is not None}
     if not getattr(args, "is_module", False) and not args.config.endswith(".py"):
@@ -59,12 +90,13 @@ def _build_job(args: Namespace) -> NodeJob:
                 f"{OPTIONS[field]} applies only to scripts, but got the configuration {args.config}; set the keys"
                 " under `run` instead, as in run.dir=DIR"
             )
-        return load_yaml_job(args.config, args.overrides, args.nodes, args.workers_per_node, args.gpus_per_node)
+        return load_yaml_job(args.config, args.overrides, *_layout(args))
     if args.overrides:
         raise UserError(
             f"got {args.overrides[0]} after a script, expected the script's arguments at the end, after `--`, as in"
             " train.py -- --lr 0.1"
         )
+    _require_layout(args)
     options |= script_choices(args)
     script = Script(path=args.config, is_module=args.is_module, arguments=tuple(args.script_arguments))
     uses_gpus = args.gpus_per_node is not None

@@ -27,8 +27,12 @@ def test_the_same_command_gives_the_same_verdict_from_the_stored_runs(folder):
     verdict, runs = json_of(folder / "verdict.json"), {run: contents(run) for run in folder.glob("*_seed-0/final")}
     assert main(COMMANDS["comparison"]) == 0
     assert {run: contents(run) for run in folder.glob("*_seed-0/final")} == runs
-    for key in ("best", "speedup_range", "rows", "longer_rows"):
-        assert json_of(folder / "verdict.json")[key] == verdict[key]
+    repeated = json_of(folder / "verdict.json")
+    for key in ("best", "speedup_range", "baseline"):
+        assert repeated[key] == verdict[key]
+    stored_rows = {row["name"]: row for row in verdict["rows"] + verdict["longer_rows"]}
+    for row in repeated["rows"] + repeated["longer_rows"]:
+        assert stored_rows[row["name"]].items() <= row.items()
 
 
 @pytest.mark.slow

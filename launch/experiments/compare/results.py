@@ -1,4 +1,4 @@
-"""The scores of a comparison's rows, which of them wins, and its speed-up over DDP."""
+"""The scores of a comparison's rows, which of them wins, and whether the job has learned enough to tell."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from gosgd.launch.experiments.compare.rows import Row
 from gosgd.launch.experiments.compare.study import Outcome
@@ -16,6 +17,9 @@ _ASSUMED_DEVIATION = 0.01
 """The standard deviation that stands in for that of a single seed, as a fraction of the score."""
 _NEGLIGIBLE_PROGRESS = 0.001
 """A difference below this fraction of the progress in training is a tie, also between two losses near 0."""
+_DEVIATIONS_OF_PROGRESS = 10
+_LEAST_PROGRESS = 0.02
+"""A job has hardly learned if it removes less than this share of its error, or than that many standard deviations."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +55,7 @@ class Result:
 
 
 def find_winner(results: Sequence[Result], initial_score: float | None) -> tuple[Result, list[Result]]:
-    """Return the best row, and those that tie with it. DDP wins a tie, because nothing then speaks for a change."""
+    """Return the best row, and those that tie with it. A baseline wins a tie, because nothing speaks for a change."""
     ranked = sorted((result for result in results if result.score is not None), key=lambda result: result.cost)
     top = ranked[0]
     progress = 0.0 if initial_score is None else abs(initial_score - (top.score or 0.0))
@@ -66,19 +70,22 @@ def find_winner(results: Sequence[Result], initial_score: float | None) -> tuple
     return winner, [result for result in tied if result is not winner]
 
 
-def speedup_range(winner: Result, baselines: Sequence[Result]) -> tuple[float, float | None, Result | None]:
-    """Return the time that is too short for every DDP row, the shortest that suffices for one, and that run.
+def has_hardly_learned(best: Result, initial_score: float | None) -> bool:
+    """Return whether even the best row is so close to the untrained model that the rows' order means little."""
+    if initial_score is None or best.score is None:
+        return False
+    progress = best.score - initial_score if best.metric.is_maximized else initial_score - best.score
+    error = 1 - initial_score if best.metric.name == "accuracy" and initial_score <= 1 else abs(initial_score)
+    deviation = min(_ASSUMED_DEVIATION * error, math.inf if best.deviation is None else best.deviation)
+    return progress < max(_DEVIATIONS_OF_PROGRESS * deviation, _LEAST_PROGRESS * error)
 
-    Both times are those of trained runs, as multiples of the winner's.
+
+class SpeedUp(NamedTuple):
+    """A time that is too short for every baseline, and that of the `first` run to reach the winner's score, if any.
+
+    Both are multiples of the winner's time.
     """
-    assert winner.seconds
-    reached = [result for result in baselines if result.cost <= winner.cost]
-    first = min(reached, key=lambda result: result.seconds or math.inf, default=None)
-    high_s = first.seconds if first and first.seconds else math.inf
-    too_short_s: dict[str, float] = {}
-    for result in baselines:
-        if result.cost > winner.cost and result.seconds:
-            # A run stands for its whole budget only if no additional step would have fitted.
-            seconds = min(result.row.budget_s, result.seconds * (1 + 1 / result.row.steps), high_s)
-            too_short_s[result.row.method] = max(seconds, too_short_s.get(result.row.method, 0.0))
-    return min(too_short_s.values()) / winner.seconds, high_s / winner.seconds if first else None, first
+
+    low: float
+    high: float | None
+    first: Result | None

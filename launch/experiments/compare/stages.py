@@ -1,144 +1,95 @@
-"""Trains the rows of a comparison within their budgets, and searches for the budget in which DDP catches up."""
+"""Trains the rows of a comparison within their budgets, and chooses the optimizer that they share."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import partial
 
+from gosgd.configs.loader import with_values
 from gosgd.launch.errors import print_message
 from gosgd.launch.experiments.compare.probe import JobProbe
-from gosgd.launch.experiments.compare.results import Result
-from gosgd.launch.experiments.compare.rows import Row
-from gosgd.launch.experiments.compare.study import DIVERGED, Outcome, Study
+from gosgd.launch.experiments.compare.results import Result, find_winner
+from gosgd.launch.experiments.compare.rows import ONE_GPU, Row
+from gosgd.launch.experiments.compare.study import Study
 from gosgd.launch.experiments.sweep.combinations import Settings
 from gosgd.launch.experiments.sweep.progress import work_of
 
-_TIME_TOLERANCE = 0.05
+TIME_TOLERANCE = 0.05
 """A row is trained again with other steps if its time misses the budget by this fraction."""
 _MAX_CORRECTIONS = 2
-_NARROW_RANGE = 1.35
-"""The ratio of two budgets at which bisection ends. That of a doubling gets there in one or two bisections."""
-_LONGER_JOBS = 4
-"""An estimate of the work of the longer DDP runs, in multiples of the job's."""
+_LONGER_JOBS = 1
+"""An estimate of the work of the baselines' longer runs, in multiples of the job's."""
+_ORTHOGONALIZED = {"train.orthogonalize": True}
+_CHOOSES_OPTIMIZER_SINCE = 14
+"""A comparison with runs of an earlier version of the run directory continues with the optimizer that they have."""
 
 
 class Stages:
-    """Trains rows within their budgets, and collects the `longer` runs of the DDP rows."""
+    """Trains rows, each configuration only once."""
 
     def __init__(self, study: Study, found: JobProbe) -> None:
-        self._study, self._planner, self._metric = study, found.planner, found.metric
-        self._runs_per_row = study.seeds + (math.prod(map(len, study.grid.values.values())) if study.grid.values else 0)
-        study.later_work = _LONGER_JOBS * self._runs_per_row * work_of(study.job.config)
-        self.longer: list[Result] = []
+        self.study, self.planner, self._found = study, found.planner, found
+        self.runs_per_row = study.seeds + (math.prod(map(len, study.grid.values.values())) if study.grid.values else 0)
+        study.later_work = _LONGER_JOBS * self.runs_per_row * work_of(study.job.config)
+        self._trained: dict[str, Result] = {}
+
+    def choose_optimizer(self) -> list[Result]:
+        """Give all rows `train.orthogonalize` if it clearly helps one GPU. Return the trials without and with it."""
+        run, planner = self.planner.job.config, self.planner
+        has_hidden_layer = sum(parameter.ndim > 1 for parameter in planner.flat.parameters) > 1
+        is_decided = "orthogonalize" in run.train.model_fields_set or "train.orthogonalize" in self.study.grid.values
+        stored = (one.directory for one in self.study.folder.runs() if one.has_begun)
+        is_decided |= any(directory.first_version() < _CHOOSES_OPTIMIZER_SINCE for directory in stored)
+        if is_decided or getattr(run.optimizer, "name", None) == "muon" or not has_hidden_layer:
+            return []
+        print_message("trying train.orthogonalize on one GPU")
+        row = planner.row(ONE_GPU)
+        variants = {
+            ONE_GPU: planner.variant(row),
+            f"{ONE_GPU} (orthogonalized)": planner.variant(row) | _ORTHOGONALIZED,
+        }
+        outcomes = replace(self.study, variants={}, grids={}, later_work=math.inf).train(variants)
+        plain, other = (Result(name, row, outcome, self._found.metric) for name, outcome in outcomes.items())
+        if other.score is not None and find_winner([plain, other], self._found.initial_score) == (other, []):
+            planner.optimizer_settings = _ORTHOGONALIZED
+        return [plain, other]
 
     def train(self, rows: dict[str, Row]) -> list[Result]:
-        """Train rows, and repeat with other steps those whose step time was predicted badly."""
-        results: dict[str, Result] = {}
-        for _ in range(1 + _MAX_CORRECTIONS):
-            outcomes = self._study.train({name: self._planner.variant(row) for name, row in rows.items()})
-            results |= {name: Result(name, row, outcomes[name], self._metric) for name, row in rows.items()}
-            if not (rows := {name: row for name in rows if (row := self._corrected(results[name]))}):
-                break
-        return list(results.values())
+        """Train rows, and repeat with other steps those whose step time was predicted badly.
 
-    def give_more_time(self, baselines: Sequence[Result], winner: Result) -> None:
-        """Find two budgets that enclose the time in which the first DDP row reaches the winner's score."""
-        low, high = 1.0, math.inf
-        for baseline in sorted(baselines, key=lambda result: result.cost):
-            # A row that fails where the leading one fails cannot be first, so one run settles it.
-            if high == math.inf or self._attempt(baseline, low).cost <= winner.cost:
-                low, high = self._enclose(baseline, winner, high if high == math.inf else low)
-
-    def _enclose(self, baseline: Result, winner: Result, high: float) -> tuple[float, float]:
-        """Return a factor on the budget that is too small for a row, and one that suffices, or infinity.
-
-        Pilot runs only propose factors. If they are right, the bisection with tuning and all seeds has nothing left.
+        A row that equals an earlier one gets that one's name and runs.
         """
-        low, piloted_values = 1.0, []
-        while self._runs_per_row > 1 and (tuned := self._latest(baseline).runs[0].tuning.values) not in piloted_values:
-            piloted_values.append(tuned)
-            for factor in self._proposals(baseline, winner, tuned, low, high):
-                if low < factor < high and (result := self._attempt(baseline, factor)).score is not None:
-                    low, high = (low, factor) if result.cost <= winner.cost else (factor, high)
-        return _bisect(partial(self._attempt, baseline), self._attempt(baseline, low), winner, low, high)
+        keys = {name: self._key(row) for name, row in rows.items()}
+        names = {key: name for name, key in reversed(keys.items()) if key not in self._trained}
+        pending = {name: row for name, row in rows.items() if name in names.values()}
+        for _ in range(1 + _MAX_CORRECTIONS):
+            outcomes = self.study.train({name: self.planner.variant(row) for name, row in pending.items()})
+            results = [Result(name, row, outcomes[name], self._found.metric) for name, row in pending.items()]
+            for result in results:
+                self._trained[keys[result.name]] = self._trained[self._key(result.row)] = result
+            if not (pending := {result.name: row for result in results if (row := self._corrected(result))}):
+                break
+        return [self._trained[key] for key in keys.values()]
 
-    def _proposals(self, baseline: Result, winner: Result, tuned: Settings, low: float, high: float) -> list[float]:
-        """Bisect with one run per budget. Return the factors of the best run behind the winner, and the first ahead."""
-        pilots: dict[float, Result] = {}
+    def pilot(self, name: str, row: Row, tuned: Settings) -> Result:
+        """Train a row's first seed with given values, unless it has all its runs."""
+        if known := self._trained.get(self._key(row)):
+            return known
+        return Result(name, row, self.study.pilot(name, self.planner.variant(row), tuned), self._found.metric)
 
-        def pilot(factor: float) -> Result:
-            row = self._planner.row(baseline.row.method, factor)
-            result = _find(row, pilots.values())
-            if result is None:
-                print_message(f"a pilot run of {row.method} for {factor:g} times as long")
-                name = f"{row.method} {factor:g}x"
-                result = Result(name, row, self._study.pilot(name, self._planner.variant(row), tuned), self._metric)
-            # Other values may not diverge, so tune the row before it gets even more time.
-            pilots[factor] = result if result.score is not None else self._attempt(baseline, factor)
-            return pilots[factor]
+    def is_new(self, row: Row) -> bool:
+        return self._key(row) not in self._trained
 
-        _, enough = _bisect(pilot, self._attempt(baseline, low), winner, low, high)
-        behind = [factor for factor, result in pilots.items() if result.cost > winner.cost]
-        return [min(behind, key=lambda factor: pilots[factor].cost, default=low), enough]
-
-    def _attempt(self, baseline: Result, factor: float) -> Result:
-        row = self._planner.row(baseline.row.method, factor)
-        name = f"{row.method} {factor:g}x"
-        if own := _find(row, (baseline, *self._longer_runs_of(baseline))):
-            return own
-        if shared := _find(row, self.longer):  # the speed-up needs a result for each baseline
-            self.longer.append(replace(shared, name=name, row=replace(shared.row, method=row.method)))
-            return self.longer[-1]
-        print_message(f"training {row.method} for {factor:g} times as long")
-        study = self._study
-        study.later_work = max(
-            0, study.later_work - self._runs_per_row * work_of(study.job.config) * row.steps / self._planner.steps
-        )
-        study.narrow_grid(name, self._latest(baseline))
-        self.longer += self.train({name: row})
-        return self.longer[-1]
-
-    def _longer_runs_of(self, baseline: Result) -> list[Result]:
-        return [result for result in self.longer if result.row.method == baseline.row.method]
-
-    def _latest(self, baseline: Result) -> Outcome:
-        """Return a row's last outcome with runs, whose tuned values suit a long budget better than the first."""
-        return [result.outcome for result in (baseline, *self._longer_runs_of(baseline)) if result.outcome.runs][-1]
+    def _key(self, row: Row) -> str:
+        try:
+            return with_values(self.planner.job, self.planner.variant(row)).config.model_dump_json()
+        except ValueError:  # the study reports why the row cannot run
+            return repr(self.planner.variant(row))
 
     def _corrected(self, result: Result) -> Row | None:
         """Return the row with its measured step time, if it has missed its budget and other steps would fit better."""
         row, seconds = result.row, result.seconds
-        if not seconds or any(run.summary.get("stopped_early") for run in result.outcome.runs):
+        if not seconds or row.shortcut or any(run.summary.get("stopped_early") for run in result.outcome.runs):
             return None
-        is_new = self._planner.variant(row.measured(seconds)) not in self._study.variants.values()
-        return row.measured(seconds) if is_new and abs(seconds / row.budget_s - 1) > _TIME_TOLERANCE else None
-
-
-def _bisect(
-    train: Callable[[float], Result], result: Result, winner: Result, low: float, high: float
-) -> tuple[float, float]:
-    """Narrow two factors on a budget. `result` is that of `low`, and `train` must not repeat a run that it has."""
-    while high > _NARROW_RANGE * low:
-        factor = min(2 * low, (low + high) / 2)
-        previous, result = result, train(factor)
-        if result.cost <= winner.cost:
-            high = factor
-        elif result.outcome.problem not in ("", DIVERGED) or (
-            result is previous and result.row.steps == result.row.max_steps
-        ):
-            return factor, high
-        else:
-            low = factor
-    return low, high
-
-
-def _find(row: Row, results: Iterable[Result]) -> Result | None:
-    """Return the result with a row's settings, and with its steps or, after a correction of those, its budget."""
-    for result in results:
-        if result.row.settings == row.settings and (
-            result.row.steps == row.steps or result.row.budget_s == row.budget_s
-        ):
-            return result
-    return None
+        misses = abs(seconds / row.budget_s - 1) > TIME_TOLERANCE
+        return row.measured(seconds) if misses and self.is_new(row.measured(seconds)) else None

@@ -21,8 +21,10 @@ from gosgd.launch.experiments.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.experiments.sweep.runs import State
 from gosgd.launch.experiments.sweep.scheduler import Scheduler
 from gosgd.launch.experiments.sweep.values import parse_axis
+from gosgd.launch.jobs.file_digests import file_digests
 from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError, one_line
 
 _HEADER = "# gosgd compare overwrites this file. To change the study, edit a copy and run it with gosgd sweep.\n"
@@ -52,6 +54,8 @@ class Grid(NamedTuple):
     def parse(cls, arguments: Sequence[str], job: LoadedConfig[RunConfig]) -> Grid:
         values, open_keys = {}, []
         for key, texts, *_ in map(parse_axis, arguments):
+            if key == "seed":
+                raise UserError("--tune: got seed, expected a hyperparameter; to train several seeds, add --seeds N")
             if f"{key}.".startswith(tuple(f"{prefix}." for prefix in _SET_BY_COMPARE)):
                 raise UserError(
                     f"--tune: got {key}, expected a key that all rows share; tune it in a copy of study.yaml"
@@ -87,6 +91,7 @@ class Study:
         later_work: the expected `work_of` the stages that follow, for the remaining time.
         grids: the `tune` section of each variant that has its own.
         has_trials: False if each variant takes the first point of its grid without a search.
+        digests: those of the user's code and data files, which all runs must share.
     """
 
     job: LoadedConfig[RunConfig]
@@ -100,6 +105,7 @@ class Study:
     variants: dict[str, Settings] = field(default_factory=dict)
     grids: dict[str, dict[str, list[Any]]] = field(default_factory=dict)
     has_trials: bool = True
+    digests: dict[str, str] = field(default_factory=dict)
 
     def train(self, variants: dict[str, Settings]) -> dict[str, Outcome]:
         """Add or replace variants, and tune and train them. Those that the sweep would reject are not added."""
@@ -129,6 +135,7 @@ class Study:
 
     def run(self, names: Sequence[str]) -> Sequence[SweepEntry]:
         """Tune and train some variants, which become the runs that the sweep's report shows."""
+        self._check_files(file_digests(self.job.config, self.folder.path))
         selected = self._tune(names) if self.has_trials else self._plan(names)
         entries: list[SweepEntry] = []
 
@@ -204,5 +211,17 @@ class Study:
     def _check(self, entries: Sequence[SweepEntry]) -> list[CheckedRun]:
         return check_runs(entries, self.gpus, printed_lines=self.printed_lines)
 
+    def _check_files(self, digests: dict[str, str]) -> None:
+        """Raise `UserError` if a file differs from the one with which the comparison began."""
+        changed = [name for name, digest in digests.items() if self.digests.setdefault(name, digest) != digest]
+        if changed and not self.folder.ignore_changed_files:
+            raise UserError(
+                f"got a change of {name_list(changed)} during the comparison, expected the same code and data for all"
+                " rows; run the same command again to compare the new version"
+            )
+
     def _train(self, _: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
-        return self.scheduler.train(runs, len(entries), self.later_work)
+        stop_signal = self.scheduler.train(runs, len(entries), self.later_work)
+        for run, _ in runs:  # an edit may have been undone since
+            self._check_files(run.files())
+        return stop_signal

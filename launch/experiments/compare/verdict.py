@@ -2,46 +2,140 @@
 
 from __future__ import annotations
 
-import math
+import itertools
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from gosgd.configs.loader import dump_value, flatten
 from gosgd.configs.user_components import import_callable, signature
+from gosgd.launch.experiments.compare.planner import Planner
 from gosgd.launch.experiments.compare.probe import JobProbe, global_batch
-from gosgd.launch.experiments.compare.results import Result, speedup_range
-from gosgd.launch.experiments.compare.rows import DDP, DDP_BF16, NO_COMMUNICATION, ONE_WORKER
-from gosgd.launch.experiments.explain.cluster_view import format_number
+from gosgd.launch.experiments.compare.real_job import RealJob
+from gosgd.launch.experiments.compare.results import Result, SpeedUp
+from gosgd.launch.experiments.compare.rows import DDP, DDP_BF16, NO_COMMUNICATION, ONE_GPU, ONE_NODE
 from gosgd.launch.experiments.report.groups import group_runs
-from gosgd.launch.experiments.report.notes import GRID_EDGE_MARK, optimizer_notes
+from gosgd.launch.experiments.report.notes import optimizer_notes
 from gosgd.launch.experiments.report.simulated_cluster import describe_cluster
-from gosgd.launch.output import metric_format, number, table
+from gosgd.launch.experiments.report.verdict import Verdict, VerdictRow, format_range, round_down
+from gosgd.launch.experiments.sweep.combinations import Settings
+from gosgd.launch.output import metric_format, number
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import join_with_and
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.durations import format_duration
 
-_AS_MANY_STEPS = 0.9
 _OTHER_SCHEDULE = 0.3
 """Schedules differ if their learning rates, as fractions of the highest, are this far apart."""
 _MIN_RATES = 7
+_RATE_KEYS = (".lr", "_lr", ".learning_rate")
 
 
-def format_rows(results: Sequence[Result]) -> str:
-    rows = [["", "exchange", "steps", "simulated s", results[0].metric.name, ""]]
-    for result in results:
-        if result.outcome.runs:
-            tuning = result.outcome.runs[0].tuning
-            tuned = (f"{key}={value}{GRID_EDGE_MARK * (key in tuning.edges)}" for key, value in tuning.values.items())
-            exchange = " ".join(
-                f"{value}"
-                if key.endswith(("method", "name", "compress"))
-                else f"{key.rpartition('.')[2]}={dump_value(value)}"
-                for key, value in flatten(result.row.settings["exchange"]).items()
-            )
-            numbers = f"{result.row.steps:,}", format_number(result.seconds or 0), _score(result)
-            rows.append([result.name, exchange, *numbers, " ".join(tuned)])
-    return table(rows, left=2)
+@dataclass(frozen=True)
+class Findings:
+    """What a comparison has measured.
+
+    Attributes:
+        optimizer_trials: one GPU without and with `train.orthogonalize`, if that was tried.
+        is_complete: whether all baselines were trained, rather than those of `--methods`.
+    """
+
+    probe: JobProbe
+    real: RealJob
+    optimizer_trials: Sequence[Result]
+    results: Sequence[Result]
+    winner: Result
+    tied: Sequence[Result]
+    has_learned: bool
+    is_complete: bool
+    longer: Sequence[Result] = ()
+    speedup: SpeedUp | None = None
+
+    @property
+    def planner(self) -> Planner:
+        return self.probe.planner
+
+    @property
+    def tuned(self) -> Settings:
+        return self.winner.outcome.runs[0].tuning.values
+
+    @property
+    def is_stand_in(self) -> bool:
+        return self.real.is_stand_in(self.planner.flat.vector.nbytes)
+
+    @property
+    def has_tuned_rate(self) -> bool:
+        """Whether a learning rate was tuned. If a loop names its own differently, any of its options may be that."""
+        rates = _learning_rates(self.planner.job.config)
+        return any(key in rates or key.endswith(_RATE_KEYS) or not rates for key in self.tuned)
+
+
+def make_verdict(findings: Findings, job_file: Path) -> Verdict:
+    planner, winner, speedup = findings.planner, findings.winner, findings.speedup
+    settings = findings.real.settings(winner.row, planner)
+    if not findings.real.is_shrunken:
+        settings |= findings.tuned
+    results = [*findings.results, *findings.longer]
+    return Verdict(
+        best=winner.name,
+        baseline=speedup.first.name if speedup and speedup.first else None,
+        speedup_range=speedup and (speedup.low, speedup.high),
+        provisional=not findings.has_tuned_rate,
+        ties=[result.name for result in findings.tied],
+        metric=winner.metric.name,
+        higher_is_better=winner.metric.is_maximized,
+        budget_seconds=planner.budget_s,
+        rows=[_record(result, planner) for result in findings.results if result.score is not None],
+        longer_rows=[_record(result, planner) for result in findings.longer if result.score is not None],
+        left_out={result.name: result.outcome.problem for result in results if result.score is None},
+        orthogonalize=bool(planner.optimizer_settings) or planner.job.config.train.orthogonalize,
+        settings=settings,
+        text=[*_lines(findings), *_how_to_train(findings, settings, job_file)],
+    )
+
+
+def _record(result: Result, planner: Planner) -> VerdictRow:
+    row, runs = result.row, result.outcome.runs
+    assert result.seconds is not None and result.score is not None
+    bytes_sent: float | None = row.sent_bytes * row.steps
+    if not row.shortcut:
+        counts = [run.sent_bytes for run in runs if run.sent_bytes is not None]
+        bytes_sent = sum(counts) / len(counts) * planner.real_bytes / planner.flat.vector.nbytes if counts else None
+    return VerdictRow(
+        name=result.name,
+        method=row.method,
+        is_baseline=row.is_baseline,
+        is_control=row.is_control,
+        settings=_describe_settings(result, planner),
+        steps=row.steps,
+        simulated_seconds=result.seconds,
+        bytes_sent=bytes_sent,
+        score=result.score,
+        scores=result.scores,
+        tuned=runs[0].tuning.values,
+        tuned_at_edge=list(runs[0].tuning.edges),
+        same_rank_seconds=row.same_rank_share * result.seconds if row.same_rank_share < 1 else None,
+        is_timed_by_prediction=bool(row.shortcut),
+        runs=[entry.run.name for entry in result.outcome.entries],
+    )
+
+
+def _describe_settings(result: Result, planner: Planner) -> str:
+    """Return a row's options, with PowerSGD's rank in the real model."""
+    row, run = result.row, planner.job.config
+    options = flatten(row.settings["exchange"])
+    if row.powersgd:
+        options["compress.rank"] = planner.real_rank(row.powersgd["rank"])
+    words = [
+        str(value) if key.endswith(("name", "compress", "dtype")) else f"{key.rpartition('.')[2]}={dump_value(value)}"
+        for key, value in options.items()
+        if key not in ("method", "find_unused_parameters") and value not in ("powersgd", False, None)
+    ]
+    accumulation = row.settings.get("train.grad_accum_steps", 0) // run.train.grad_accum_steps
+    if row.shortcut and not planner.can_accumulate and "run.workers" in row.shortcut:
+        accumulation = row.shortcut["run.workers"] // row.settings.get("run.workers", run.run.workers)
+    return ", ".join([*words, *([f"{accumulation} batches per step"] if accumulation > 1 else [])])
 
 
 def _score(result: Result) -> str:
@@ -49,106 +143,145 @@ def _score(result: Result) -> str:
     return number(result.score, form) + ("" if result.deviation is None else f" ± {number(result.deviation, form)}")
 
 
-def verdict_lines(
-    probe: JobProbe,
-    results: Sequence[Result],
-    longer: Sequence[Result],
-    winner: Result,
-    tied: Sequence[Result],
-    job_file: Path,
-) -> Iterator[str]:
-    """Yield the cluster, the answer, what qualifies it, and the command that trains the winner."""
-    planner, trained = probe.planner, [result for result in results if result.score is not None]
-    run, cluster = planner.job.config, planner.cluster
-    described = describe_cluster(flatten(run.model_dump(mode="json")))
-    yield f"{run.run.workers} workers, {described}; {format_duration(planner.budget_s)} for each method"
-    baselines = [result for result in (*trained, *longer) if result.row.is_baseline]
-    yield _answer(winner, tied, baselines)
-    if controls := [result.name for result in (winner, *tied) if result.row.is_control]:
-        verb = "wins" if winner.row.is_control and len(controls) > len(tied) else "ties"
+def _lines(findings: Findings) -> Iterator[str]:
+    """Yield the cluster, the answer, and what qualifies it."""
+    planner, winner, tied = findings.planner, findings.winner, findings.tied
+    trained = [result for result in findings.results if result.score is not None]
+    run = planner.job.config
+    config = flatten(run.model_dump(mode="json"))
+    if findings.real.model and not findings.is_stand_in:
+        config["simulate.model_size"] = size(planner.real_bytes)
+    yield f"{run.run.workers} workers, {describe_cluster(config)}; {format_duration(planner.budget_s)} for each method"
+    yield _answer(findings)
+    yield from _optimizer_line(findings)
+    alone = [one.name for one in (winner, *tied) if one.row.method in (NO_COMMUNICATION, ONE_GPU, ONE_NODE)]
+    if alone and findings.has_learned:
+        verb = "wins" if len(alone) > len(tied) else "ties"
         yield (
-            f"A control {verb} ({join_with_and(controls)}): the task is too easy or too short, or the link too slow, to"
+            f"A control {verb} ({join_with_and(alone)}): the task is too easy or too short, or the link too slow, to"
             " show a benefit of training together."
         )
-    exact = [result for result in baselines if result.row.method in (DDP, DDP_BF16) and result.cost > winner.cost]
-    if not winner.row.is_baseline and any(one.row.steps >= _AS_MANY_STEPS * winner.row.steps for one in exact):
+    exact = [result for result in (*trained, *findings.longer) if result.row.method in (DDP, DDP_BF16)]
+    if findings.speedup and any(
+        one.row.steps >= winner.row.steps and one.cost > winner.cost for one in exact if one.score
+    ):
         yield "DDP is behind even after as many steps, so the optimizer or its learning rate contributes to this lead."
-    for result in (*results, *longer):
+    for result in (*findings.results, *findings.longer):
         if result.score is None:
             yield f"{result.name} {result.outcome.problem or 'has no finite score'}"
     groups = group_runs([one for result in trained for one in result.outcome.runs])
-    for note in (*_schedule_notes([*trained, *longer]), *optimizer_notes(groups), *_differences(trained), *probe.notes):
+    for note in (
+        *_baseline_notes(findings),
+        *_schedule_notes([*trained, *findings.longer]),
+        *optimizer_notes(groups),
+        *_differences(trained, planner),
+        *findings.probe.notes,
+    ):
         yield f"{note[0].upper()}{note[1:]}."
     own_size = size(planner.flat.vector.nbytes)
-    timed = f"Transfers are timed for the trained model's {own_size}; if it stands for a larger one, add --model-size."
+    timed = f"Transfers are timed for the trained model's {own_size}; for a larger job, pass that one with --shrink."
     if planner.simulate.model_bytes:
         timed = f"The trained model has {own_size}, and is timed as {size(planner.simulate.model_bytes)}."
-        timed += " best.yaml has the same model and steps."
     yield f"{timed} Compression, start-up and the final average take no simulated time."
-    for row in (result.row for result in trained if result.row.note):
-        wider = ", although a wider model needs a smaller share" if planner.simulate.model_bytes else ""
-        share = row.note.replace(", which the means include", f", which cost it {format_duration(row.warmup_s)}")
-        yield f"{share}{wider}."
-    yield from _next_steps(probe, trained)
-    path = shlex.quote(str(job_file))
-    if winner.row.method in (ONE_WORKER, NO_COMMUNICATION):
-        yield f"To train it: gosgd train {path}"
-    else:
-        yield f"To train it: gosgd launch slurm {path} --nodes {cluster.hosts} --gpus-per-node {cluster.gpus}"
+    yield from _next_steps(findings, trained)
 
 
-def _answer(winner: Result, tied: Sequence[Result], baselines: Sequence[Result]) -> str:
-    name = winner.metric.name
+def _answer(findings: Findings) -> str:
+    winner, name = findings.winner, findings.winner.metric.name
     score = f"{'an' if name[0] in 'aeiou' else 'a'} {name} of {_score(winner)}"
+    if not findings.has_learned:
+        initial = number(findings.probe.initial_score, metric_format(name))
+        return (
+            f"The job has hardly learned, so there is no speed-up: {winner.name} ends with {score}, and began with"
+            f" {initial}. Train for more steps, or tune the learning rate."
+        )
     text = f"{winner.name} is best, with {score}."
-    if tied:
-        others = join_with_and([f"{result.name} ({_score(result)})" for result in tied])
+    if findings.tied:
+        others = join_with_and([f"{result.name} ({_score(result)})" for result in findings.tied])
         text = f"{winner.name}, with {score}, ties with {others} within the noise."
     if winner.row.is_baseline:
-        return f"{text} No other method clearly beats DDP here, so use {winner.name}."
-    if not baselines:
-        return f"{text} No DDP row has a result, so there is no speed-up."
-    low, high, first = speedup_range(winner, baselines)
+        return f"{text} No other method clearly beats a baseline here, so use {winner.name}."
+    if findings.speedup is None:
+        return f"{text} No baseline has a result, so there is no speed-up."
+    low, high, first = findings.speedup
+    caveat = "" if findings.has_tuned_rate else " (provisional, because the learning rates are not tuned)"
     if first is None:
-        is_exhausted = any(one.score is not None and one.row.steps == one.row.max_steps for one in baselines)
-        limit = "in twice the job's steps" if is_exhausted else "in the runs that have a result"
-        return f"{text} No baseline gets there {limit}, so DDP needs {format_range(low, high)} times as long."
-    text += f" The best baseline, {first.row.method}, needs {format_range(low, high)} times as long for that."
-    return text if _round_down(low) > 1 else f"{text} So a speed-up is not established."
+        text += f" No baseline gets there, so each needs {format_range(low, high)} times as long{caveat}."
+    else:
+        text += f" The best baseline, {first.row.method}, needs {format_range(low, high)} times as long{caveat}."
+    return text if round_down(low) > 1 else f"{text} So a speed-up is not established."
 
 
-def format_range(low: float, high: float | None) -> str:
-    """Round the bounds of a speed-up outwards, so that they still hold."""
-    if high is None:
-        return f"over {_round_down(low)}"
-    return f"{_round_down(low)} to {-_round_down(-high)}"
+def _optimizer_line(findings: Findings) -> Iterator[str]:
+    if not findings.optimizer_trials:
+        return
+    plain, other = findings.optimizer_trials
+    if other.score is None:
+        yield f"No row has train.orthogonalize, because its trial {other.outcome.problem or 'has no finite score'}"
+        return
+    before = plain.outcome.problem or _score(plain)
+    change = f"it changes the {other.metric.name} of one GPU from {before} to {_score(other)}"
+    if findings.planner.optimizer_settings:
+        yield f"Every row has train.orthogonalize, because {change}. That gain is not part of the speed-up."
+    else:
+        yield f"No row has train.orthogonalize, which brings no clear gain: {change}."
 
 
-def _round_down(factor: float) -> float:
-    return math.floor(10 * factor + 1e-9) / 10
+def _baseline_notes(findings: Findings) -> Iterator[str]:
+    planner = findings.planner
+    if findings.speedup and not findings.is_complete:
+        yield "only the baselines in --methods were trained, and another one may be faster"
+    if planner.job.config.loop and planner.cluster.has_slow_link:
+        yield (
+            "gosgd cannot accumulate gradients for a loop, so DDP has no row with accumulation; to try that,"
+            " accumulate in the loop with worker.no_sync(), and raise --step-time to match"
+        )
+    results = [*findings.results, *findings.longer]
+    if any(result.row.same_rank_share < 1 for result in results):
+        estimated = "" if planner.simulate.model_shapes else " (estimated from its size)"
+        note = (
+            f"PowerSGD is timed with a rank in proportion to the width, {planner.real_width} in the real"
+            f" model{estimated} and {planner.width} here"
+        )
+        yield note + ("; the speed-up's range also covers the same rank in both" if findings.speedup else "")
 
 
-def _differences(results: Sequence[Result]) -> Iterator[str]:
+def _differences(results: Sequence[Result], planner: Planner) -> Iterator[str]:
     batches = {result.name: batch for result in results if (batch := global_batch(result.outcome))}
     usual = batches.get(DDP) or max(batches.values(), default=0)
     if others := [f"{batch} for {name}" for name, batch in batches.items() if batch != usual]:
         yield f"the global batch is {usual}, but {join_with_and(others)}"
-    if merged := [result.name for result in results if "train.replicate" in result.row.settings]:
+    replicate = planner.job.config.train.replicate
+    if merged := [result.name for result in results if result.row.settings.get("train.replicate", 1) > replicate]:
         yield f"each node is one worker for {join_with_and(merged)}"
+    if any("data.batch_size" in result.row.shortcut for result in results):
+        yield "one or two processes compute the updates of a synchronous baseline, and are timed as its cluster"
     if results[0].metric.is_monitored and not results[0].outcome.runs[0].tuning.values:
         yield "without --tune, each row's best checkpoint is selected on the data that scores it"
 
 
 def _schedule_notes(results: Sequence[Result]) -> Iterator[str]:
+    """Name the rows that end in their warm-up, and those whose learning rates decay differently after it."""
+    decays, in_warmup = {}, []
+    for result in results:
+        lines = result.outcome.runs[0].workers[0] if result.outcome.runs else []
+        # A line has the rate of the step that it follows, which matters in a row of few steps.
+        rates = [(line["job_step"] - 1, line["learning_rate"]) for line in lines if line.get("learning_rate")]
+        rising = sum(1 for _ in itertools.takewhile(lambda pair: pair[0][1] < pair[1][1], itertools.pairwise(rates)))
+        if 0 < rising == len(rates) - 1:
+            in_warmup.append(result.name)
+        elif len(rates) - rising >= _MIN_RATES:
+            decays[result.name] = result.row.steps, rates[rising][0] if rising else 0, dict(rates[rising:])
+    if in_warmup:
+        yield (
+            f"the learning rate is still rising at the end of {join_with_and(in_warmup)} (make the warm-up a fraction"
+            " of worker.total_steps)"
+        )
     for progress, when in ((1.0, "at the end"), (0.5, "halfway")):
         shares = {}
-        for result in results:
-            lines = result.outcome.runs[0].workers[0] if result.outcome.runs else []
-            rates = {line["job_step"]: line["learning_rate"] for line in lines if line.get("learning_rate")}
-            if len(rates) >= _MIN_RATES:
-                # A line has the rate of the step that it follows, which matters in a row of few steps.
-                _, step = min((abs(step - 1 - progress * result.row.steps), step) for step in rates)
-                shares[result.name] = rates[step] / max(rates.values())
+        for name, (steps, start, by_step) in decays.items():
+            _, step = min((abs(step - start - progress * (steps - start)), step) for step in by_step)
+            shares[name] = by_step[step] / max(by_step.values())
         if shares and max(shares.values()) - min(shares.values()) > _OTHER_SCHEDULE:
             high, low = max(shares, key=shares.__getitem__), min(shares, key=shares.__getitem__)
             yield (
@@ -158,19 +291,18 @@ def _schedule_notes(results: Sequence[Result]) -> Iterator[str]:
             return
 
 
-def _next_steps(probe: JobProbe, results: Sequence[Result]) -> Iterator[str]:
+def _learning_rates(run: RunConfig) -> dict[str, float]:
+    options = {f"loop.{key}": value for key, value in run.loop.options().items()} if run.loop else {}
+    options["optimizer.lr"] = getattr(run.optimizer, "lr", None)
+    return {key: value for key, value in options.items() if key.endswith(_RATE_KEYS) and isinstance(value, int | float)}
+
+
+def _next_steps(findings: Findings, results: Sequence[Result]) -> Iterator[str]:
     """Yield the options that would make the comparison more reliable."""
-    run, first = probe.planner.job.config, results[0].outcome.runs
-    missing = {"one seed": "--seeds 3"} if len(first) == 1 else {}
-    if not first[0].tuning.values:
-        options = {f"loop.{key}": value for key, value in run.loop.options().items()} if run.loop else {}
-        options["optimizer.lr"] = getattr(run.optimizer, "lr", None)
-        rates = [
-            (key, lr)
-            for key, lr in options.items()
-            if key.endswith((".lr", ".max_lr", ".learning_rate")) and isinstance(lr, float)
-        ]
-        grids = (f"{key}={lr / 2:g},{lr:g},{2 * lr:g}" for key, lr in rates)
+    run = findings.planner.job.config
+    missing = {"one seed": "--seeds 3"} if len(results[0].outcome.runs) == 1 else {}
+    if not findings.has_tuned_rate:
+        grids = (f"{key}={lr / 2:g},{lr:g},{2 * lr:g}" for key, lr in _learning_rates(run).items())
         missing["learning rate not tuned"] = f"--tune {next(grids, 'KEY=a,b,c')}"
         if run.loop and "held_out" not in signature(import_callable("loop", run.loop.path)).parameters:
             missing["learning rate not tuned"] += ' (first give the loop an argument held_out: "validation" or "test")'
@@ -178,3 +310,30 @@ def _next_steps(probe: JobProbe, results: Sequence[Result]) -> Iterator[str]:
         yield f"{', '.join(missing).capitalize()}: add {' '.join(missing.values())}"
     if edges := [result.name for result in results if result.outcome.runs[0].tuning.edges]:
         yield f"The best value is at the edge of the grid for {join_with_and(edges)}: end the list of --tune with ,..."
+
+
+def _how_to_train(findings: Findings, settings: Settings, job_file: Path) -> Iterator[str]:
+    winner, path = findings.winner, shlex.quote(str(job_file))
+    if findings.tuned and (findings.real.is_shrunken or findings.is_stand_in):
+        yield (
+            f"{winner.name} was tuned to {_as_overrides(findings.tuned)} in the trials. The real job keeps its own,"
+            " because the best values depend on the model's size and the duration."
+        )
+    if not findings.has_learned:
+        return
+    if "train.grad_accum_steps" in settings:
+        yield "With accumulation, the job's steps draw more samples; lower train.steps to keep their number."
+    if findings.is_stand_in:
+        untuned = {key: value for key, value in settings.items() if key not in findings.tuned}
+        if "data.batch_size" in untuned:  # the real job has its own
+            factor = untuned.pop("data.batch_size") // findings.real.job.config.data.batch_size
+            yield f"Multiply the real job's data.batch_size by {factor}, so that each GPU keeps its batch."
+        yield f"This job stands in for a larger one, to which you add: {_as_overrides(untuned)}"
+    elif winner.row.method in (ONE_GPU, NO_COMMUNICATION):
+        yield f"To train it: gosgd train {path}"
+    else:
+        yield f"To train it: gosgd launch slurm {path}"
+
+
+def _as_overrides(settings: Settings) -> str:
+    return " ".join(f"{key}={shlex.quote(dump_value(value))}" for key, value in settings.items())

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import statistics
 from pathlib import Path
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field, ValidationError
 
 from gosgd.launch.experiments.report.notes import GRID_EDGE_MARK
 from gosgd.launch.output import metric_format, number, table
@@ -34,6 +35,9 @@ class VerdictRow(BaseModel):
     scores: list[float]
     tuned: dict[str, object]
     tuned_at_edge: list[str]
+    same_rank_seconds: float | None = None  # of PowerSGD, if the wider real model needs no higher rank
+    is_timed_by_prediction: bool = False  # its runs have not sent the row's bytes
+    runs: list[str] = Field(default_factory=list)
 
     @property
     def deviation(self) -> float | None:
@@ -43,6 +47,7 @@ class VerdictRow(BaseModel):
 class Verdict(BaseModel):
     """The contents of verdict.json."""
 
+    format_version: int = format_versions.VERDICT.version
     best: str
     baseline: str | None
     speedup_range: tuple[float, float | None] | None
@@ -54,12 +59,18 @@ class Verdict(BaseModel):
     rows: list[VerdictRow]
     longer_rows: list[VerdictRow]
     text: list[str]
+    left_out: dict[str, str] = Field(default_factory=dict)
+    orthogonalize: bool = False
+    settings: dict[str, object] = Field(default_factory=dict)
 
     @classmethod
     def read(cls, folder: Path) -> Verdict | None:
         """Return a folder's verdict. None if it has none, or an unversioned one, which has only enough for its text."""
         entries = read_json_object(folder / VERDICT_FILE)
-        return cls.model_validate(entries) if format_versions.KEY in entries else None
+        is_versioned = format_versions.VERDICT.check_object(folder / VERDICT_FILE, entries)
+        with contextlib.suppress(ValidationError):  # a damaged file, like a missing one, leaves the report of a sweep
+            return cls.model_validate(entries) if is_versioned else None
+        return None
 
     @property
     def winner(self) -> VerdictRow:

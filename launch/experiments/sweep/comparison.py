@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from gosgd.launch.experiments.report.file_versions import with_file_versions
 from gosgd.launch.experiments.report.page import write_comparison
 from gosgd.launch.experiments.report.run_reader import PlannedRun, RunData, read_all, read_sweep_runs
 from gosgd.launch.experiments.report.target import Target
+from gosgd.launch.experiments.report.verdict import Verdict
 from gosgd.launch.experiments.sweep.folder import LAUNCHABLE_DIR, ListedRun, SweepFolder, is_sweep
 from gosgd.launch.experiments.sweep.runs import JOBS_DIR, State, file_lock
 from gosgd.trainers.data.summary_line import name_list
@@ -32,6 +34,9 @@ def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_change
         folder = SweepFolder(paths[0])
         notes = [*(f"warning: {failure}" for failure in folder.tuning_failures), *_disturbed_trial_notes(folder)]
         runs = read_sweep_runs([_to_planned_run(entry, notes, folder.verdict) for entry in folder.listed_runs()])
+        if folder.verdict and (verdict := Verdict.read(folder.path)):
+            predicted = [row.name for row in (*verdict.rows, *verdict.longer_rows) if row.is_timed_by_prediction]
+            runs = [_without_bytes(run) if run.variant in predicted else run for run in runs]
         target = target or folder.target
         ignore_changed_files |= folder.ignore_changed_files
     else:  # skip a sweep's folders of configurations, which a shell glob such as DIR/* also matches
@@ -41,6 +46,16 @@ def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_change
         runs = with_file_versions(runs)
     study = paths[0].resolve().name if len(paths) == 1 and (len(runs) > 1 or is_sweep(paths[0])) else None
     return [replace(run, target=target, study=study) for run in runs]
+
+
+def _without_bytes(run: RunData) -> RunData:
+    """Hide the bytes of a run that stands in for a larger group of workers. The verdict has those of its row."""
+
+    def without(line: dict[str, Any]) -> dict[str, Any]:
+        return {key: value for key, value in line.items() if "sent_bytes" not in key}
+
+    workers = {rank: list(map(without, lines)) for rank, lines in run.workers.items()}
+    return replace(run, summary=without(run.summary), evaluations=list(map(without, run.evaluations)), workers=workers)
 
 
 def _disturbed_trial_notes(folder: SweepFolder) -> Iterator[str]:

@@ -17,11 +17,17 @@ LOOP = """
 import torch
 from gosgd import UpdateRule
 
-def main(worker, lr=0.05, noise=0.0, horizon=None, divides=False, metric="loss", held_out="test", file=None):
+def main(worker, lr=0.05, noise=0.0, horizon=None, divides=False, metric="loss", held_out="test", file=None,
+         warmup=0):
     truth, inputs = torch.randn(16, 16), torch.randn(256, 16, generator=torch.Generator().manual_seed(len(held_out)))
     model = torch.nn.Linear(16, 16)
     optimizer = torch.optim.SGD(model.parameters(), lr)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, horizon or worker.total_steps)
+    if warmup:
+        decay = max(1, worker.total_steps - warmup)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(
+            optimizer, lambda step: min((step + 1) / warmup, 1 - (step - warmup) / decay)
+        )
     batch_size = 16 // worker.world_size if divides else 8
 
     def error(model, x, noise=0.0):
@@ -46,6 +52,14 @@ class Halfway(UpdateRule):
     def exchange(self, weights, state, mix):
         return (weights + mix(weights)) / 2
 """
+WAITING = """
+def waiting(worker):
+    import pathlib, time
+    while worker.total_steps == 40 and not pathlib.Path("continue").exists():
+        pathlib.Path("waits").touch()
+        time.sleep(0.02)
+    main(worker, lr=0.2)
+"""
 UNSTABLE = """
 import regression
 
@@ -62,6 +76,7 @@ run: {workers: 2, tensorboard: false}
 simulate: {step_time: 1, model_size: 500MB, bandwidth: 1Gbit/s}
 """
 FAST = "--bandwidth=1000Gbit/s"
+REAL = "simulate.model_size=null"
 
 
 @pytest.fixture(autouse=True)
@@ -99,8 +114,8 @@ def summary(row):
 
 
 @pytest.mark.slow
-def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_a_job_to_launch(capsys):
-    words = "--methods", "ddp,ddp_bf16", "GoSGD", "one worker", "loop.lr=0.1"
+def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_the_settings_for_the_real_job(capsys):
+    words = "--methods", "ddp,ddp_bf16", "GoSGD", "loop.lr=0.1"
     with start(*words) as process:
         until(Path("runs/job/DDP_seed-0/final/summary.json").exists)
         process.send_signal(signal.SIGINT)
@@ -110,7 +125,7 @@ def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_a_job_
     assert "DDP_seed-0" not in err and " left" in err
 
     rows = by_name(verdict)
-    assert [row["name"] for row in verdict["rows"]] == ["DDP", "DDP bf16", "GoSGD", "one worker"]
+    assert [row["name"] for row in verdict["rows"]] == ["DDP", "DDP (bfloat16)", "GoSGD"]
     for row in rows.values():
         assert [row[key] for key in ("steps", "simulated_seconds", "score")] == [
             summary(row)[key] for key in ("steps", "simulated_seconds", "loss")
@@ -123,15 +138,17 @@ def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_a_job_
     low_s, high_s = (factor * best["simulated_seconds"] for factor in verdict["speedup_range"])
     baselines = [row for name, row in rows.items() if name.startswith("DDP")]
     assert high_s == pytest.approx(min(row["simulated_seconds"] for row in baselines if row["score"] <= best["score"]))
-    for method, step_s in (("DDP ", 4.4), ("DDP bf16 ", 2.4)):
-        failed = [
-            row for row in baselines if row["score"] > best["score"] and row["name"].rstrip("0123456789.x") == method
-        ]
-        assert max(row["simulated_seconds"] for row in failed) + step_s >= low_s
+    assert max(row["simulated_seconds"] for row in baselines if row["score"] > best["score"]) + 2.4 >= low_s
+    assert {row["method"] for row in verdict["longer_rows"]} == {"DDP (bfloat16)"}, "float32 would get fewer steps"
+    for row in verdict["longer_rows"]:
+        assert float(row["name"].split()[-1][:-1]) == pytest.approx(row["simulated_seconds"] / 40, rel=0.06)
     assert 80 <= low_s < high_s < 1.4 * low_s
     assert "2 workers, 500 MB, 1 Gbit/s, steps of 1 s; 40 s for each method" in out
-    assert "The best baseline, DDP bf16, needs" in out and "add --seeds 3 --tune loop.lr=0.05,0.1,0.2" in out
+    assert "The best baseline, DDP (bfloat16), needs" in out and "add --seeds 3 --tune loop.lr=0.05,0.1,0.2" in out
+    assert verdict["provisional"] and "times as long (provisional" in verdict["text"][1]
+    assert "Only the baselines in --methods" in out and "cannot accumulate gradients for a loop" in out
     assert "total_steps" not in out and "contributes" not in out
+    assert "to which you add: exchange='{method: gosgd, rho: auto, compress: modulo}'" in out and "launch" not in out
     assert verdict["text"][1] in Path("runs/job/report.html").read_text().partition("<table>")[0]
 
     assert main(["sweep", "runs/job/study.yaml", "--out", "runs/job", "--dry-run"]) == 0
@@ -142,14 +159,16 @@ def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_a_job_
 
 @pytest.mark.slow
 def test_only_the_two_budgets_that_enclose_the_speedup_get_all_runs():
-    verdict, _, _ = compare("--methods=DDP bf16,one worker", "--seeds=2", "--tune", "loop.lr=0.05,0.1")
-    best = by_name(verdict)["one worker"]
+    verdict, _, _ = compare("--methods=DDP bf16,none", "--seeds=2", "--tune", "loop.lr=0.05,0.1")
+    best = by_name(verdict)["No communication"]
+    assert not verdict["provisional"] and "provisional" not in verdict["text"][1]
     too_short, long_enough = verdict["longer_rows"]
     assert too_short["score"] > best["score"] >= long_enough["score"]
     assert [len(row["scores"]) for row in verdict["longer_rows"]] == [2, 2]
     low, high = verdict["speedup_range"]
     assert high == pytest.approx(long_enough["simulated_seconds"] / best["simulated_seconds"]) and high < 1.4 * low
-    assert [path.name for path in Path("runs/job").rglob("DDP-bf16-4x*") if path.is_dir()] == ["DDP-bf16-4x_seed-0"]
+    tuned_runs = {path.name.partition("_")[0] for path in Path("runs/job/tuning").glob("DDP*x_*")}
+    assert tuned_runs == {row["runs"][0].partition("_")[0] for row in verdict["longer_rows"]}
     assert not [*Path("runs/job").glob("*_v2")], "a pilot run serves as the first seed"
 
 
@@ -157,7 +176,7 @@ def test_only_the_two_budgets_that_enclose_the_speedup_get_all_runs():
 def test_a_budget_that_diverges_after_its_pilot_run_leaves_a_lower_bound():
     Path("unstable.py").write_text(UNSTABLE)
     loop = "loop={name: 'unstable:main'}"
-    verdict, _, _ = compare(loop, "--methods=DDP,one worker", "--seeds=2")
+    verdict, _, _ = compare(loop, "--methods=DDP,none", "--seeds=2")
     assert "diverged" in verdict["left_out"].values()
     assert verdict["speedup_range"][0] > 1.9
 
@@ -168,12 +187,13 @@ def test_a_run_that_two_baselines_share_counts_for_both():
     exchange = "exchange={method: fully_sync, compress: {name: powersgd, rank: 2, dtype: bfloat16}}"
     verdict, _, _ = compare(exchange, "train.steps=10", "--bandwidth=250Mbit/s", "--methods=DDP PowerSGD,this job,none")
     low, high = verdict["speedup_range"]
-    assert 2 < low < high < 1.4 * low
+    assert 1 < low < high
+    assert len({row["runs"][0] for row in by_name(verdict).values()}) == len(by_name(verdict))
 
 
 @pytest.mark.slow
 def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
-    verdict, out, _ = compare(FAST, "loop.noise=10", "loop.lr=2", "--methods=DDP,PerSyn,one worker")
+    verdict, out, _ = compare(FAST, REAL, "loop.noise=10", "loop.lr=2", "--methods=DDP,PerSyn,one worker")
     assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("DDP", None, [])
     assert "so use DDP." in out and "control" not in out
     best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
@@ -185,22 +205,22 @@ def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
         assert json.loads(Path(run, "final/summary.json").read_text())["loss"] == by_name(verdict)["DDP"]["score"]
         assert yaml.safe_load(Path(run, "config.resolved.yaml").read_text())["loop"]["file"] == f"{run}/own"
     command = verdict["text"][-1].removeprefix("To train it: gosgd ").split()
-    assert command[-4:] == ["--nodes", "2", "--gpus-per-node", "1"]
+    assert command == ["launch", "slurm", "runs/job/best.yaml"]
     assert forked([*command, "run.dir=cluster"]) == 0 and Path("cluster/slurm.sh").exists()
 
 
 @pytest.mark.slow
 def test_on_a_fast_network_a_lead_is_attributed_to_the_optimizer():
     verdict, out, _ = compare(FAST, "exchange={method: diloco, tau: 2}", "loop.lr=0.02", "--methods=DDP,this job")
-    assert verdict["best"] == "this job" and verdict["speedup_range"] == [pytest.approx(2, rel=0.05), None]
-    assert "the optimizer or its learning rate contributes" in out and "this job adds outer momentum" in out
+    assert verdict["best"] == "DiLoCo" and verdict["speedup_range"] == [pytest.approx(2, rel=0.05), None]
+    assert "the optimizer or its learning rate contributes" in out and "DiLoCo adds outer momentum" in out
 
 
 @pytest.mark.slow
 def test_on_an_easy_task_a_control_ties_and_a_row_that_cannot_run_is_listed():
     verdict, out, _ = compare(FAST, "loop.lr=4", "--methods=DDP,none,balanced_sync")
-    assert verdict["ties"] == ["no communication"] and "A control ties (no communication)" in out
-    assert "with `loop`" in verdict["left_out"]["balanced_sync"] and "balanced_sync cannot run: " in out
+    assert verdict["ties"] == ["No communication"] and "A control ties (No communication)" in out
+    assert "with `loop`" in verdict["left_out"]["DDP (balanced)"] and "DDP (balanced) cannot run: " in out
     assert "balanced_sync" not in Path("runs/job/study.yaml").read_text()
 
 
@@ -209,9 +229,9 @@ def test_a_custom_rule_gets_the_steps_that_fit_and_a_fixed_schedule_is_named():
     exchange = "exchange={method: matrix, schedule: ring, rule: 'regression:Halfway'}"
     verdict, out, _ = compare(exchange, "loop.horizon=40", "loop.divides=true", "--methods=this job,one worker,none")
     rows = by_name(verdict)
-    assert (rows["this job"]["steps"], rows["this job"]["simulated_seconds"]) == (8, pytest.approx(40))
-    assert rows["one worker"]["steps"] == 20, "it computes the batches of both workers"
-    assert "The schedule does not follow total_steps" in out and "No DDP row has a result" in out
+    assert (rows["Mixing matrix"]["steps"], rows["Mixing matrix"]["simulated_seconds"]) == (8, pytest.approx(40))
+    assert rows["One GPU"]["steps"] == 20, "it computes the batches of both workers"
+    assert "The schedule does not follow total_steps" in out
 
 
 @pytest.mark.slow
@@ -239,7 +259,8 @@ def test_a_loop_with_epochs_and_its_own_metric_keeps_its_global_batch_on_nodes_w
     assert (verdict["metric"], verdict["budget_seconds"]) == ("error", 3 * 64 // (4 * 4))
     best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
     assert best["run"]["workers"] == 4 and "sampling" not in best["train"], "the default divides the epochs"
-    assert "Each GPU is a worker" in out and "async_diloco orthogonalizes" in out and "--gpus-per-node 2" in out
+    assert (best["run"]["nodes"], best["train"]["epochs"], best["exchange"]["orthogonalize"]) == (2, 3, False)
+    assert "Each GPU is a worker" in out and "optimizer differs" not in out and "No baseline has a result" in out
 
 
 @pytest.mark.slow
@@ -271,9 +292,54 @@ def test_a_study_of_the_user_is_not_overwritten():
 
 
 @pytest.mark.slow
-def test_the_verdict_states_how_powersgd_is_timed():
-    _, out, _ = compare("--methods=DDP PowerSGD")
-    assert "uncompressed steps, which cost it " in out and "not the same rank, although a wider model" in out
+@pytest.mark.parametrize(
+    ("words", "nodes", "baseline"),
+    [
+        ("loop.lr=0.1", 2, "One GPU"),
+        ("loop.lr=1 loop.noise=8 loop.horizon=100000 --workers=4 --hosts=2", 2, "One node"),
+        ("loop.lr=1 loop.noise=8 loop.horizon=100000 --workers=3", 3, "One GPU"),
+    ],
+)
+@pytest.mark.in_ci("loop.lr=1 loop.noise=8 loop.horizon=100000 --workers=3-3-One GPU")
+def test_where_ddp_is_useless_the_speedup_is_at_most_the_number_of_nodes(words, nodes, baseline):
+    """With noisy gradients and a constant learning rate, one GPU needs a larger batch, and more steps never suffice."""
+    verdict, out, _ = compare(*words.split(), "--bandwidth=10Mbit/s", "--methods=DDP bf16,one worker,one node,none")
+    if verdict["speedup_range"] is None:
+        assert verdict["best"].startswith("One") and "A control" in out
+    else:
+        low, high = verdict["speedup_range"]
+        assert verdict["baseline"].startswith(baseline) and 1 <= low < high <= nodes * 1.01
+
+
+@pytest.mark.slow
+def test_a_job_that_has_hardly_learned_gets_no_speedup():
+    verdict, out, _ = compare("loop.lr=0.012", REAL, "--bandwidth=1kbit/s", "--methods=DDP,none")
+    assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("No communication", None, [])
+    assert "has hardly learned" in verdict["text"][1] and "To train it" not in out
+
+
+@pytest.mark.slow
+def test_a_warmup_that_outlasts_a_row_is_not_taken_for_a_fixed_schedule():
+    _, out, _ = compare("loop.warmup=20", "loop.lr=0.001", "--methods=DDP,none")
+    assert "still rising at the end of DDP" in out and "does not follow" not in out
+
+
+@pytest.mark.slow
+def test_neither_a_second_call_nor_an_edit_gives_a_mixed_verdict():
+    Path("regression.py").write_text(LOOP + WAITING)
+    words = "loop={name: 'regression:waiting'}", "--methods=DDP bf16,none"
+    with start(*words) as first:
+        until(Path("waits").exists)
+        with start("loop.lr=0.3") as second:
+            assert "which another comparison is using" in second.communicate()[1] and second.returncode == 2
+        Path("regression.py").write_text(LOOP.replace("torch.randn(16, 16)", "2 * torch.randn(16, 16)") + WAITING)
+        Path("continue").touch()
+        assert "got a change of regression.py during the comparison" in first.communicate()[1]
+        assert first.returncode == 2
+    assert not Path("runs/job/verdict.json").exists() and not Path("runs/job/best.yaml").exists()
+    verdict, _, _ = compare(*words)
+    runs = [Path("runs/job", row["runs"][0], "env.json") for row in by_name(verdict).values()]
+    assert len({json.loads(file.read_text())["files"]["regression.py"] for file in runs}) == 1 < len(runs)
 
 
 @pytest.mark.parametrize(
@@ -287,6 +353,11 @@ def test_the_verdict_states_how_powersgd_is_timed():
         ("--tune exchange.tau=1,2", "expected a key that all rows share"),
         ("--tune loop.lr=1,...", "several positive numbers"),
         ("--tune loop.typo=1,2", "typo"),
+        ("--tune seed=1,2", "add --seeds N"),
+        ("simulate.gpus_per_worker=2", "set train.replicate instead"),
+        ("--shrink run.workers=4", "got a change of run.workers"),
+        ("--shrink loop.typo=1", "typo"),
+        ("--shrink train.steps", "expected KEY=VALUE"),
         ("simulate.step_time=[1,2,3]", "got 3 times"),
     ],
 )

@@ -5,22 +5,27 @@ import torch
 
 from gosgd.configs.loader import load, with_values
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.experiments.compare.rows import POWERSGD, Planner
+from gosgd.launch.experiments.compare.planner import Planner
+from gosgd.launch.experiments.compare.rows import LATE_POWERSGD, POWERSGD, select_rows
 from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.trainers.config import RunConfig
 
-ROWS = ["DDP", "DDP bf16", "DDP PowerSGD", "GoSGD", "PerSyn", "async_diloco", "one worker", "no communication"]
+LOCAL = ["GoSGD", "Async DiLoCo", "PerSyn", "No communication"]
+DDP = ["DDP", "DDP (bfloat16)", "DDP (accumulation)", "DDP (PowerSGD)", "DDP (PowerSGD after warm-up)"]
+ROWS = [*LOCAL, *DDP, "One GPU"]
 NODES = {"run.workers": 2, "train.replicate": 4, "data.batch_size": 16, "simulate.workers_per_node": 1}
 
 
-def planner(*overrides, layout=None):
+def planner(*overrides, layout=None, **options):
     job = load("slow_cluster", ["train.steps=200", "simulate.jitter=0", "simulate.latency=0", *overrides], RunConfig)
-    return Planner(job, FlatParameters(torch.nn.Linear(256, 256, bias=False, device="meta")), layout or {}, 1)
+    return Planner(
+        job, FlatParameters(torch.nn.Linear(256, 256, bias=False, device="meta")), layout or {}, 1, **options
+    )
 
 
 def planned(*overrides, **options):
     made = planner(*overrides, **options)
-    runs = {row.method: with_values(made.job, made.variant(row)) for row in made.default_rows()}
+    runs = {row.method: with_values(made.job, made.variant(row)) for row in made.rows([])}
     for loaded in runs.values():
         check_settings(loaded)
     return {name: loaded.config for name, loaded in runs.items()}
@@ -30,7 +35,7 @@ def test_each_row_gets_the_steps_and_the_schedule_that_fit():
     runs = planned("optimizer.schedule={name: multistep, warmup: 20, milestones: [100, 0.75]}")
     assert list(runs) == ROWS
     # DDP sends 2 x 7/8 x 500 MB at 125 MB/s, starting a third of the way into the step.
-    steps = [runs[name].train.steps for name in ("DDP", "DDP bf16", "GoSGD", "one worker")]
+    steps = [runs[name].train.steps for name in ("DDP", "DDP (bfloat16)", "GoSGD", "One GPU")]
     assert steps == pytest.approx([200 // (7 + 1 / 3), 200 // (3.5 + 1 / 3), 200, 200], abs=1)
     assert (runs["DDP"].optimizer.schedule.warmup, runs["DDP"].optimizer.schedule.milestones) == (3, [14, 0.75])
 
@@ -51,16 +56,81 @@ def test_powersgd_spends_a_larger_budget_on_its_rank_once_it_has_twice_the_steps
 
 def test_a_custom_topology_is_a_row_of_its_own():
     runs = planned("exchange={method: matrix, schedule: ring, tau: 8}")
-    assert list(runs) == [*ROWS, "this job"] and runs["this job"].train.steps == 100
+    assert list(runs) == ["Mixing matrix", *ROWS] and runs["Mixing matrix"].train.steps == 100
 
 
 def test_methods_with_local_steps_merge_the_gpus_of_a_node_only_on_a_slow_link():
     runs = planned("simulate.workers_per_node=4", layout=NODES)
-    assert [runs[name].train.replicate for name in ROWS] == [1, 1, 1, 4, 4, 4, 1, 4]
+    assert [name for name, run in runs.items() if run.train.replicate == 4] == LOCAL
     runs = planned("simulate.workers_per_node=4", "simulate.bandwidth=100Gbit/s", layout=NODES)
     assert {run.train.replicate for run in runs.values()} == {1}
 
 
 def test_one_worker_is_the_fastest_one():
     runs = planned("run.workers=2", "simulate.step_time=[2, 1]", "simulate.bandwidth=[1Gbit/s, 2Gbit/s]")
-    assert [runs[name].train.steps for name in ("GoSGD", "one worker", "no communication")] == [200, 266, 133]
+    assert [runs[name].train.steps for name in ("GoSGD", "One GPU", "No communication")] == [200, 266, 133]
+
+
+def test_one_node_is_the_fastest_one():
+    run = planned("run.workers=4", "simulate.workers_per_node=2", "simulate.step_time=[1, 4, 2, 2]")["One node"]
+    assert (run.exchange.method, run.run.workers, run.simulate.step_time) == ("fully_sync", 2, [2, 2])
+    assert run.train.steps == int(200 * 4 / (1 + 1 / 4 + 1 / 2 + 1 / 2) / 2)
+
+
+def test_ddp_accumulates_only_where_the_link_is_the_limit():
+    run = planned()["DDP (accumulation)"]
+    # Only the last backward pass hides a part of the 3.5 s in which 2 x 7/8 x 250 MB are sent.
+    assert (run.train.grad_accum_steps, run.simulate.step_time) == (2, 2)
+    assert run.train.steps == pytest.approx(200 // (2 + 3.5 - 2 / 3), abs=1)
+    assert "DDP (accumulation)" not in planned("simulate.bandwidth=100Gbit/s")
+
+
+def test_one_gpu_with_accumulation_has_the_steps_and_the_batch_of_ddp_after_as_much_time_as_there_are_gpus():
+    made = planner()
+    row = made.row("One GPU (accumulation)", made.factor_for_all_samples("One GPU"))
+    assert (row.budget_s, row.steps, row.settings["train.grad_accum_steps"]) == (8 * 200, 200, 8)
+
+
+def test_a_pooled_baseline_keeps_its_global_batch_its_steps_and_its_time():
+    whole, pooled = (planned("simulate.workers_per_node=4", layout=NODES, can_pool=one) for one in (False, True))
+    for name, run in pooled.items():
+        batches = [one.run.workers * one.data.batch_size * one.train.grad_accum_steps for one in (run, whole[name])]
+        assert batches[0] == batches[1] and run.train.steps == whole[name].train.steps
+        assert run.run.workers * run.train.replicate <= 2
+    assert pooled["DDP"].simulate.step_time == pytest.approx(7 + 1 / 3, rel=0.01)  # as 8 GPUs in a ring
+
+
+def test_powersgd_is_timed_by_the_real_shapes_with_a_rank_in_proportion_to_the_width():
+    shapes = "simulate.model_shapes={1024x1024: 100, 1024x1: 50}", "simulate.model_size=419635200B"
+    made = planner(*shapes, "simulate.bandwidth=100Mbit/s", real_steps=200_000)
+    row = made.row(POWERSGD)
+    rank = row.powersgd["rank"]
+    assert made.real_rank(rank) == 4 * rank
+
+    def step_s(rank):
+        exact_share = 2 / 1000 / row.steps  # the real job has two uncompressed steps in 1,000 times as many
+        values = exact_share * 104_908_800 + (1 - exact_share) * (100 * 2048 * rank + 50 * 1024)
+        return 1 + 2 * 7 / 8 * 2 * values / 12.5e6
+
+    assert row.planned_s == pytest.approx(row.steps * step_s(4 * rank), rel=1e-4)
+    assert row.same_rank_share == pytest.approx(step_s(rank) / step_s(4 * rank), rel=1e-4)
+
+
+def test_powersgd_also_starts_after_the_warmup_and_pays_for_it():
+    early, late = (planner("optimizer.schedule.warmup=40").row(name, 2) for name in (POWERSGD, LATE_POWERSGD))
+    assert late.powersgd == early.powersgd | {"start_step": round(late.steps / 5)}
+    assert late.step_s == pytest.approx(0.8 * early.step_s + 0.2 * (1 + 3.5), rel=0.01)
+    assert LATE_POWERSGD not in planned("optimizer.schedule.warmup=0")
+
+
+def test_methods_with_a_server_exchange_as_rarely_as_its_link_requires():
+    fast, slow = (
+        planner(f"simulate.bandwidth={rate}").rows(select_rows(["easgd"]))[0] for rate in ("1Tbit/s", "1Gbit/s")
+    )
+    assert (fast.method, fast.settings["exchange"]["tau"]) == ("EASGD", 10)
+    assert slow.settings["exchange"]["tau"] > 10 and slow.steps >= 2 / 3 * 200
+
+
+def test_the_earlier_spellings_select_the_same_rows():
+    earlier = ["DDP bf16", "DDP PowerSGD", "async_diloco", "one worker", "no communication", "fully_sync"]
+    assert select_rows(earlier) == ["DDP (bfloat16)", POWERSGD, "Async DiLoCo", "One GPU", "No communication", "DDP"]

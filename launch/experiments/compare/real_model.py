@@ -1,0 +1,145 @@
+"""Finds the tensor shapes of the real job's model, without memory for its weights.
+
+A process of its own builds the model, because a loop may do anything before `worker.attach`. Its arguments are the
+job's file and the file for the answer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn, cast
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
+
+from gosgd.configs.loader import LoadedConfig, dump
+from gosgd.configs.secret_store import write_config
+from gosgd.configs.user_components import import_object
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.simulation.options import count_shapes
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.launch.experiments.explain.planned_model import plan_model
+from gosgd.launch.experiments.sweep.evaluations import steps_from_epochs
+from gosgd.launch.jobs.load_config import read_run_config
+from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl, restore_python_path
+from gosgd.launch.supervisor.exit_message import describe_exit
+from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
+from gosgd.trainers.config import RunConfig, get_method_options
+from gosgd.trainers.loop.context import LoopContext
+from gosgd.trainers.loop.worker import Worker
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_object
+from gosgd.utils.errors import UserError, one_line
+from gosgd.utils.safeguard import describe_error
+from gosgd.utils.secret_options import mask_remembered
+
+
+class RealModel(NamedTuple):
+    """The size and the `simulate.model_shapes` of the exchanged weights, and the job's steps if they are known."""
+
+    nbytes: int
+    shapes: dict[str, int]
+    steps: int | None
+
+
+def build_real_model(job: RunConfig, fork_server: ForkServer) -> RealModel:
+    """Return the shapes of a job's model. Raises `UserError` with the reason if it cannot be built."""
+    with tempfile.TemporaryDirectory() as folder:
+        job_file, answer_file, log = (Path(folder, name) for name in ("job.yaml", "answer.json", "log"))
+        write_config(job_file, dump(job, concealed=True))
+        pid = fork_server.start(ProcessSpec("gosgd-model", __name__, [str(job_file), str(answer_file)], {}, log, log))
+        try:
+            status = os.waitpid(pid, 0)[1]
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGKILL)  # also the DataLoader workers that a loop has started
+        answer = read_json_object(answer_file)
+    if "shapes" not in answer:
+        raise UserError(answer.get("error") or f"its process {describe_exit(os.waitstatus_to_exitcode(status))}")
+    return RealModel(**answer)
+
+
+class _StayOnMetaDevice(TorchFunctionMode):
+    """Lets `model.to(worker.device)` change only the dtype of parameters that have no data to copy."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func in (Tensor.to, Tensor.cpu) and args[0].is_meta:
+            return args[0].to(func(torch.empty(0, dtype=args[0].dtype), *args[1:], **(kwargs or {})).dtype)
+        return func(*args, **(kwargs or {}))
+
+
+def _move_to_meta_device(module: nn.Module, name: str, parameter: nn.Parameter | None) -> nn.Parameter | None:
+    """Replace a parameter before it is initialized. With `torch.device("meta")`, the data would be lost as well."""
+    if parameter is None or parameter.is_meta:
+        return None
+    return nn.Parameter(torch.empty_like(parameter, device="meta"), parameter.requires_grad)
+
+
+class _Attached(BaseException):
+    """Leaves the user's function with its modules."""
+
+
+class _WorkerUntilAttach(Worker):
+    def batches(self, dataset: Any, **options: Any) -> Iterator[Any]:
+        batches = super().batches(dataset, **options)
+        if (position := self._context.batches[-1].position) is not None:
+            position.share_digest = lambda name, value: []  # the other workers do not exist
+        return batches
+
+    def attach(self, model: Any, *args: Any, **kwargs: Any) -> NoReturn:
+        raise _Attached(*tree_leaves(model))
+
+
+def _build_loop(run: RunConfig, folder: Path) -> tuple[nn.Module, int | None]:
+    assert run.loop is not None
+    # Workers would wait for each other to agree on the length of an epoch.
+    in_steps = run.train.model_copy(update={"steps": run.train.steps or 1_000_000, "epochs": None})
+    job = Job(0, run.run.workers, 0, cast(Any, None), supervised=False)  # no shared-memory directory needed
+    arguments = RunDirectory(folder), job, torch.device("cpu"), False, sys.exit
+    context = LoopContext(run.model_copy(update={"train": in_steps}), *arguments)  # type: ignore[arg-type]
+    try:
+        import_object(run.loop.path)(_WorkerUntilAttach(context), **run.loop.options())
+    except _Attached as attached:
+        epoch_steps = context.batches[0].steps_per_epoch if context.batches else None
+        return nn.ModuleList(attached.args), run.train.steps or round((run.train.epochs or 0) * (epoch_steps or 0))
+    raise UserError("the loop's function has returned without worker.attach")
+
+
+def _build(job: LoadedConfig[RunConfig], folder: Path) -> tuple[nn.Module, int | None]:
+    run = job.config
+    with register_module_parameter_registration_hook(_move_to_meta_device), _StayOnMetaDevice():
+        if run.loop is not None:
+            return _build_loop(run, folder)
+        planned = plan_model(run)
+    if planned.module is None:
+        raise UserError(planned.error)
+    return planned.module, run.train.steps or steps_from_epochs(job)
+
+
+def main(arguments: Sequence[str]) -> NoReturn:
+    job_file, answer_file = map(Path, arguments)
+    restore_python_path()
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    answer: dict[str, Any]
+    try:
+        job = read_run_config(str(job_file), [])
+        model, steps = _build(job, job_file.parent)
+        flat = FlatParameters(model.to("meta"), get_method_options(job.config).local_patterns())
+        answer = RealModel(flat.vector.nbytes, count_shapes(flat.parameters), steps or None)._asdict()
+    except Exception as error:
+        answer = {"error": mask_remembered(one_line(describe_error(error)))}
+    answer_file.write_text(json.dumps(answer))
+    os._exit(0)  # without waiting for the user's threads
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
