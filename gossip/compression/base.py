@@ -11,6 +11,7 @@ from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 import torch
 from torch import Tensor
 
+from gosgd.gossip.compression.arrays import Array
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
 
@@ -106,8 +107,8 @@ class InPlaceCompressor(Compressor):
     step_size = 1.0
     block_scale = 1
     widening = 1.0
-    distances: Tensor
-    out_of_range: Tensor
+    distances: Array
+    out_of_range: Array
     _placement: Placement | None = None
 
     @abstractmethod

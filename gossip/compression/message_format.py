@@ -22,9 +22,13 @@ class PackedTensors:
             self.nbytes = max(self.nbytes, start + spec.nbytes)
 
     def views(self, packed: Tensor) -> Tensors:
-        raw = packed.view(torch.uint8)
-        sections = zip(self._spans, self.specs, strict=True)
-        return tuple([raw[span].view(dtype).view(shape) for span, (shape, dtype) in sections])
+        raw = packed if packed.dtype == torch.uint8 else packed.view(torch.uint8)
+        views = []
+        # Skip the views that would change nothing. For a small message, they are a noticeable part of its cost.
+        for span, (shape, dtype) in zip(self._spans, self.specs, strict=True):
+            section = raw[span] if dtype == torch.uint8 else raw[span].view(dtype)
+            views.append(section if len(shape) == 1 else section.view(shape))
+        return tuple(views)
 
 
 class MessageFormat(PackedTensors):

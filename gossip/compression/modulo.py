@@ -17,56 +17,45 @@ own values for this group, and uses a longer period itself. No operation synchro
 
 from __future__ import annotations
 
-import hashlib
 import math
 import random
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from gosgd.gossip.compression.arrays import Array, as_array, as_tensor, astype, fill, join, namespace, sum_by_index
 from gosgd.gossip.compression.base import InPlaceCompressor, Placement, Tensors, TensorSpec, Workspace
-from gosgd.gossip.compression.padded_groups import Chunk, group_counts, split_into_chunks
-from gosgd.gossip.compression.rotated_sign import hadamard
+from gosgd.gossip.compression.modulo_kernels import (
+    COLUMNS,
+    GROUP_SIZE,
+    OUT_OF_RANGE_SPREAD,
+    ROWS,
+    SEEDS,
+    SKETCH_SIZE,
+    Kernels,
+)
+from gosgd.gossip.compression.padded_groups import group_counts, split_into_chunks
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
-from gosgd.utils.compile_with_fallback import CompiledKernel
 
-_ROWS, _COLUMNS = 8, 16
-GROUP_SIZE = _ROWS * _COLUMNS
-"""Number of weights that share a period. The codes of a column fill whole bytes at any bit width."""
 _RANGES = {2: 4.2, 3: 5.5, 4: 7.5}
 """The largest difference that each bit width can decode, in multiples of the expected RMS distance."""
 _TWO_BIT_STEP_SIZE = 0.6
 """With full steps, the rounding would add nearly as much distance as the mixing removes."""
 _DISTANCE_DECAY = 0.6
 """The expected distance rises at once, and falls by at most this factor per message."""
-_NOISE_THRESHOLD = 0.7
-"""A group is out of range if its excess is above this fraction of that of uniform noise, which has an SD of 0.08."""
-_OUT_OF_RANGE_SPREAD = 0.35
-"""The RMS phase difference that is assumed for such a group. At 2 bits, it triples the next period."""
 _IDLE_MOVEMENT, _IDLE_MARGIN = 0.25, 1.5
 """A group that moves less than this fraction of its distance gets this multiple of the movement of active groups."""
 _JUMP, _JUMP_MARGIN = 4, 1.5
 """A group that moves more than this multiple of its distance may get this additional margin."""
-_MIN_SIGNAL_TO_NOISE = 0.8
-"""Below this ratio of the squared distance to the quantization noise, a group moves only part of the way."""
-_PHASE_TOLERANCE = 1e-5
-"""The rounding error of a phase in float32."""
-_SKETCH_SIZE = 4
-"""Random projections per group, from which its movement is estimated without a copy of the weights."""
-_SEEDS = 1 << 16
 _PERIOD_SHIFT, _PERIOD_BIAS = 21, 4 * (127 - 40)
 """A period is sent as one byte: a float32 from 2^-40 to 2^24, truncated to two mantissa bits."""
-_CPU_CHUNK_GROUPS, _GPU_CHUNK_GROUPS = 1 << 13, 1 << 15
+_MIN_PERIOD, _MAX_PERIOD = 2.0**-40, 1.75 * 2**23
+CPU_CHUNK_GROUPS, _GPU_CHUNK_GROUPS = 1 << 11, 1 << 15
 """Groups per kernel call. Fewer need more calls, and more need more memory, or on a CPU do not fit in the cache."""
-_MIN_COMPILE_NUMEL = 1 << 16
-_FUSE_ROWS = {
-    "realize_reads_threshold": 100,
-    "realize_acc_reads_threshold": 100,
-    "realize_opcount_threshold": 1000,
-    "unroll_reductions_threshold": _ROWS + 1,
-}
-"""Without these Inductor options, each stage of the butterflies is a separate pass over memory."""
 
 
 class Modulo(InPlaceCompressor):
@@ -81,237 +70,225 @@ class Modulo(InPlaceCompressor):
             raise ValueError(f"got bits={bits!r}, expected 2, 3 or 4")
         self.bits = bits
         self.step_size = _TWO_BIT_STEP_SIZE if bits == 2 else 1.0
-        self._is_synchronous = False
+        self.is_synchronous = False
 
     def message_spec(self, placement: Placement) -> tuple[TensorSpec, ...]:
         groups = sum(group_counts(placement.tensor_sizes, GROUP_SIZE))
         seed, periods = TensorSpec((1,), torch.int32), TensorSpec((groups, 1), torch.uint8)
-        return seed, periods, TensorSpec((self.bits, groups, 1, _COLUMNS), torch.uint8)
+        return seed, periods, TensorSpec((self.bits, groups, 1, COLUMNS), torch.uint8)
 
     def scalable_bytes(self, placement: Placement) -> int:
         return round(placement.numel * (self.bits / 8 + 1 / GROUP_SIZE))
 
     def bind(self, vector: Tensor, placement: Placement, workspace: Workspace) -> None:
         super().bind(vector, placement, workspace)
-        self._kernels = workspace.shared(_Kernels)
-        self._constants = self._kernels.constants(self.bits)
-        chunk_groups = _CPU_CHUNK_GROUPS if vector.is_cpu else _GPU_CHUNK_GROUPS
-        self._chunks = [*split_into_chunks(placement.tensor_sizes, GROUP_SIZE, chunk_groups)]
+        self.kernels = workspace.shared(Kernels)
+        self.constants = self.kernels.constants(self.bits)
+        byte_shifts = 8 * torch.arange(self.bits, dtype=torch.int32, device=vector.device)
+        self.byte_shifts = as_array(byte_shifts.view(-1, 1, 1, 1))
+        chunk_groups = CPU_CHUNK_GROUPS if vector.is_cpu else _GPU_CHUNK_GROUPS
+        self.chunks = [*split_into_chunks(placement.tensor_sizes, GROUP_SIZE, chunk_groups)]
         counts = group_counts(placement.tensor_sizes, GROUP_SIZE)
-        self.groups = sum(counts)
-        self._tensor_ends = torch.tensor(counts, device=vector.device).cumsum(0)
-        self.sketch = self._kernels.probe.new_zeros(self.groups, _SKETCH_SIZE)
-        self.distances = vector.new_zeros(self.groups, 1, dtype=torch.float32)
+        self.groups, self.tensors = sum(counts), len(counts)
+        tensor_of_group = np.arange(self.tensors, dtype=np.int32).repeat(counts)
+        self.tensor_of_group = as_array(as_tensor(tensor_of_group).to(vector.device))
+        self.sketch = as_array(self.kernels.probe.new_zeros(self.groups, SKETCH_SIZE))
+        self.distances = as_array(vector.new_zeros(self.groups, 1, dtype=torch.float32))
         # Shorter periods would only resolve the rounding of the weights, or of the arithmetic.
-        self._resolution = max(torch.finfo(vector.dtype).eps / 8, 16 * torch.finfo(self.sketch.dtype).eps)
+        self.resolution = max(torch.finfo(vector.dtype).eps / 8, 16 * torch.finfo(self.kernels.probe.dtype).eps)
+        self.reseed(self.kernels.generator.getrandbits(64))
 
     def start_synchronous(self, vector: Tensor) -> None:
-        self._is_synchronous = True
+        self.is_synchronous = True
         if not vector.is_cpu:  # the vector is only a shard, and kernel launches behind a transfer stall the host
             sizes = self._bind_on_first_use(vector).tensor_sizes
-            self._chunks = [*split_into_chunks(sizes, GROUP_SIZE, self.groups)]
+            self.chunks = [*split_into_chunks(sizes, GROUP_SIZE, self.groups)]
         self.reset(vector)
 
     def reset(self, vector: Tensor) -> None:
-        self.sketch = self._sketch_of([self._read(chunk, vector) for chunk in self._chunks])
+        batch = Batch([Block(self, as_array(vector), ())])
+        self.sketch = batch.sketch([values for _, values in batch.chunks()])
 
-    def reseed(self, seed: str) -> None:
-        self._kernels.generator.seed(seed)
+    def reseed(self, seed: int | str) -> None:
+        self._generator = random.Random(seed)
+        self.next_seed = self._generator.randrange(SEEDS)
 
-    def _read(self, chunk: Chunk, vector: Tensor) -> Tensor:
-        return chunk.read(vector, self._kernels.zeros).view(-1, _ROWS, _COLUMNS)
-
-    def _sketch_of(self, chunks: list[Tensor]) -> Tensor:
-        return torch.cat([self._kernels.sketch(groups, self._kernels.probe) for groups in chunks])
-
-    def _expected_distances(self, sketch: Tensor) -> Tensor:
-        """Predict each group's RMS distance from the receiver, shape [groups, 1]."""
-        moved = _norms(sketch - self.sketch).nan_to_num_(0.0, 0.0)
-        self.sketch = sketch
-        # The receiver may have trained the rows of an embedding that were idle here.
-        tensor = torch.bucketize(torch.arange(self.groups, device=moved.device), self._tensor_ends, right=True)
-        flat = moved.view(-1)
-        zeros = flat.new_zeros(len(self._tensor_ends))
-        typical = (zeros.index_add(0, tensor, flat * flat) / zeros.index_add(0, tensor, flat)).nan_to_num_(0.0)
-        if_idle = typical.mul_(_IDLE_MARGIN).index_select(0, tensor).view(-1, 1)
-        if self._is_synchronous:  # noise then leaves the mean alone, so be generous until a distance has been observed
-            moved = torch.where(moved > _JUMP * self.distances, _JUMP_MARGIN * moved.maximum(if_idle), moved)
-        if_idle.mul_(moved <= _IDLE_MOVEMENT * self.distances)
-        self.distances.clamp_(min=moved)
-        return _norms(sketch).mul_(self._resolution).clamp_(min=self.distances).clamp_(min=if_idle)
+    def _alone(self, vector: Tensor, message: Tensors) -> Batch:
+        return Batch([Block(self, as_array(vector), tuple(map(as_array, message)))])
 
     def encode_into(self, vector: Tensor, message: Tensors) -> None:
-        seed, period_bytes, codes = message
-        kernels = self._kernels
-        chunks = [self._read(chunk, vector) for chunk in self._chunks]
-        factor = 2 * _RANGES[self.bits] * self.widening * math.sqrt(GROUP_SIZE)
-        wanted = self._expected_distances(self._sketch_of(chunks)).mul_(factor)
-        period_bytes.copy_((wanted.view(torch.int32) >> _PERIOD_SHIFT).sub_(_PERIOD_BIAS).clamp_(0, 255))
-        noise = kernels.noise(seed.fill_(kernels.generator.randrange(_SEEDS)))
-        periods = _decode_periods(period_bytes, noise)
-        for chunk, groups in zip(self._chunks, chunks, strict=True):
-            words = kernels.encode(groups, periods[chunk.groups], noise, self._constants)
-            codes[:, chunk.groups] = words >> self._constants.byte_shifts
+        self.mark_sent(*self._alone(vector, message).encode())
+
+    def mark_sent(self, draft: Draft) -> None:
+        self.sketch, self.distances[...] = draft
+        self.next_seed = self._generator.randrange(SEEDS)
 
     def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
         self.encode_into(vector, message)
-        sketch = self.sketch.view(-1)
-        return torch.dot(sketch, sketch) * GROUP_SIZE
+        return self.sum_of_squares()
+
+    @np.errstate(all="ignore")
+    def sum_of_squares(self) -> Tensor:
+        """Estimate the sum of squares of the weights in the last message."""
+        sketch = self.sketch.reshape(-1)
+        return as_tensor((sketch[None] @ sketch * GROUP_SIZE).reshape(()))
 
     def merge(
         self, message: Tensors, vector: Tensor, weight: float, distances: ConsensusErrorEstimator | None = None
     ) -> None:
-        seed, period_bytes, codes = message
-        kernels = self._kernels
-        noise = kernels.noise(seed)
-        periods = _decode_periods(period_bytes, noise)
-        units = periods / math.sqrt(GROUP_SIZE)  # the RMS distance that shifts the phases by one turn
-        expected = self.distances / units
-        shrinks = not self._is_synchronous  # moving less if noise dominates would differ between the receivers
-        spreads = []
-        for chunk in self._chunks:
-            groups, rows = self._read(chunk, vector), chunk.groups
-            words = codes[:, rows].int().bitwise_left_shift_(self._constants.byte_shifts).sum(0, dtype=torch.int32)
-            spreads.append(
-                kernels.merge(groups, words, periods[rows], expected[rows], noise, self._constants, weight, shrinks)
-            )
-            chunk.write_back(vector, groups)
-        spread = torch.cat(spreads)
-        self.out_of_range = spread == _OUT_OF_RANGE_SPREAD
-        observed = spread.mul_(units)
-        self.distances.lerp_(observed, 1 - _DISTANCE_DECAY).clamp_(min=observed)
-        if distances is not None:
-            distances.record(observed.square().sum() * GROUP_SIZE)
+        self._alone(vector, message).merge([weight], [distances])
 
     def decode_own(self, message: Tensors, vector: Tensor) -> Tensor:
-        distances = self.distances.clone()
+        distances = as_tensor(self.distances).clone()
         decoded = self.decode(message, vector)
-        self.distances = distances
+        self.distances = as_array(distances)
         return decoded
 
     def state_dict(self) -> dict[str, Any]:
-        return {"distances": self.distances} | ({"sketch": self.sketch} if self._is_synchronous else {})
+        state = {"distances": self.distances} | ({"sketch": self.sketch} if self.is_synchronous else {})
+        return {name: as_tensor(array) for name, array in state.items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.distances.copy_(state["distances"])
-        if self._is_synchronous:
-            self.sketch = state["sketch"]
+        as_tensor(self.distances).copy_(state["distances"])
+        if self.is_synchronous:
+            self.sketch = as_array(state["sketch"])
 
 
-def _norms(sketch: Tensor) -> Tensor:
-    norms: Tensor = torch.linalg.vector_norm(sketch, dim=1, keepdim=True)
-    return norms.float()
+class Block(NamedTuple):
+    """A compressor, with its weights and the parts of one message."""
+
+    compressor: Modulo
+    weights: Array
+    message: tuple[Array, ...]
 
 
-def _decode_periods(period_bytes: Tensor, noise: Tensor) -> Tensor:
-    """Vary the periods by up to an eighth. Otherwise, a round difference could always be a whole number of periods."""
-    periods = period_bytes.int().add_(_PERIOD_BIAS).bitwise_left_shift_(_PERIOD_SHIFT).view(torch.float32)
-    return periods.addcmul_(periods, noise[1, 0].float(), value=1 / 4)  # exact, and thus equal on all devices
+class Draft(NamedTuple):
+    """The state that a compressor has once the message that was written for it is sent."""
+
+    sketch: Array
+    distances: Array
 
 
-# ---- Kernels. Weights and phases have the shape [groups, rows, columns].
+class Batch:
+    """Blocks of one worker whose groups are processed together: a single block, or several small ones on a CPU.
+
+    A small block takes less time than the hundred calls that process it. A batch changes only the rounding.
+    """
+
+    def __init__(self, blocks: Sequence[Block]) -> None:
+        self._blocks = blocks
+        self._compressors = [block.compressor for block in blocks]
+        self._first = self._compressors[0]
+        self._counts = [compressor.groups for compressor in self._compressors]
+        self._rows = [slice(*ends) for ends in pairwise(accumulate(self._counts, initial=0))]
+        kernels = self._first.kernels
+        # The size of a batch varies with the timing of the messages, and must not decide when the kernels are compiled.
+        compiled = kernels.sketch, kernels.encode, kernels.merge
+        self._sketch, self._encode, self._merge = compiled if len(blocks) == 1 else kernels.uncompiled
+
+    def _per_group(self, per_block: Array) -> Array:
+        """Repeat values of the shape [..., blocks, :] for each group. Those of a single block can be broadcast."""
+        return per_block if len(self._blocks) == 1 else per_block.repeat(self._counts, axis=-2)
+
+    def _numbers_per_group(self, numbers: Sequence[float]) -> Array:
+        return numbers[0] if len(numbers) == 1 else self._per_group(np.array(numbers, np.float32)[:, None])
+
+    def chunks(self) -> Iterator[tuple[slice, Array]]:
+        """Yield the indices and the weights of the groups for each kernel call."""
+        zeros = self._first.kernels.zeros
+        for chunks in zip(*(compressor.chunks for compressor in self._compressors), strict=True):
+            blocks = zip(chunks, self._blocks, strict=True)
+            values = join([piece for chunk, block in blocks for piece in chunk.pieces(block.weights, zeros)])
+            groups = values.reshape(-1, ROWS, COLUMNS)
+            yield slice(chunks[0].groups.start, chunks[0].groups.start + len(groups)), groups
+
+    def sketch(self, chunks: list[Array]) -> Array:
+        return join([as_array(self._sketch(as_tensor(groups), self._first.kernels.probe)) for groups in chunks])
+
+    def _noise_and_periods(self, seeds: Array, period_bytes: Array) -> tuple[Tensor, Array]:
+        xp = namespace(seeds)
+        noise = self._per_group(self._first.kernels.noise(seeds))
+        periods = ((astype(period_bytes, xp.int32) + _PERIOD_BIAS) << _PERIOD_SHIFT).view(xp.float32)
+        # Vary the periods by up to an eighth. Otherwise, a round difference could always be a whole number of periods.
+        periods *= 1 + noise[1, :, :1] / 4  # exact, and thus equal on all devices
+        return as_tensor(noise), periods
+
+    def _expected_distances(self, sketch: Array) -> tuple[Array, Array]:
+        """Return the new `distances`, and predict each group's RMS distance from the receiver, shape [groups, 1]."""
+        xp, compressors = namespace(sketch), self._compressors
+        distances = join([compressor.distances for compressor in compressors])[:, 0]
+        moved = _finite_or_zero(_norms(sketch - join([compressor.sketch for compressor in compressors])))
+        # The receiver may have trained the rows of an embedding that were idle here.
+        *firsts, count = accumulate((compressor.tensors for compressor in compressors), initial=0)
+        tensor = join([each.tensor_of_group + first for each, first in zip(compressors, firsts, strict=True)])
+        typical = _finite_or_zero(sum_by_index(moved * moved, tensor, count) / sum_by_index(moved, tensor, count))
+        if_idle = (typical * _IDLE_MARGIN)[tensor]
+        if self._first.is_synchronous:  # noise then leaves the mean alone, so be generous until a distance is observed
+            moved = xp.where(moved > _JUMP * distances, _JUMP_MARGIN * xp.maximum(moved, if_idle), moved)
+        if_idle *= moved <= _IDLE_MOVEMENT * distances
+        distances = xp.maximum(distances, moved)
+        expected = xp.maximum(xp.maximum(_norms(sketch) * self._first.resolution, distances), if_idle)
+        return distances[:, None], expected[:, None]
+
+    @np.errstate(all="ignore")  # diverged weights are detected elsewhere
+    def encode(self) -> list[Draft]:
+        """Write the messages. A compressor is unchanged until `mark_sent` gets its draft."""
+        first, chunks = self._first, [*self.chunks()]
+        sketch = self.sketch([groups for _, groups in chunks])
+        xp = namespace(sketch)
+        distances, expected = self._expected_distances(sketch)
+        factor = 2 * _RANGES[first.bits] * math.sqrt(GROUP_SIZE)
+        wanted = expected * self._numbers_per_group([factor * each.widening for each in self._compressors])
+        period_bytes = (wanted.clip(_MIN_PERIOD, _MAX_PERIOD).view(xp.int32) >> _PERIOD_SHIFT) - _PERIOD_BIAS
+        for compressor, _, (seed, _, _) in self._blocks:
+            fill(seed, compressor.next_seed)
+        noise, periods = self._noise_and_periods(join([block.message[0] for block in self._blocks]), period_bytes)
+        codes = []
+        for rows, groups in chunks:
+            words = self._encode(as_tensor(groups), as_tensor(periods[rows]), noise, first.constants)
+            codes.append(astype(as_array(words) >> first.byte_shifts, xp.uint8))
+        all_codes = join(codes, axis=1)
+        for (_, _, (_, own_periods, own_codes)), rows in zip(self._blocks, self._rows, strict=True):
+            own_periods[...], own_codes[...] = period_bytes[rows], all_codes[:, rows]
+        return [Draft(sketch[rows], distances[rows]) for rows in self._rows]
+
+    @np.errstate(all="ignore")
+    def merge(self, weights: Sequence[float], estimators: Sequence[ConsensusErrorEstimator | None]) -> None:
+        """Merge the messages with these coefficients, and report each distance to its estimator."""
+        first = self._first
+        seeds, period_bytes, codes = zip(*(block.message for block in self._blocks), strict=True)
+        noise, periods = self._noise_and_periods(join(seeds), join(period_bytes))
+        xp, all_codes, weight = namespace(periods), join(codes, axis=1), self._numbers_per_group(weights)
+        units = periods / math.sqrt(GROUP_SIZE)  # the RMS distance that shifts the phases by one turn
+        known = join([compressor.distances for compressor in self._compressors])
+        expected = known / units
+        shrinks = not first.is_synchronous  # moving less if noise dominates would differ between the receivers
+        spreads = []
+        for index, (rows, groups) in enumerate(self.chunks()):
+            words = (all_codes[:, rows] << first.byte_shifts).sum(0, dtype=xp.int32)
+            inputs = map(as_tensor, (groups, words, periods[rows], expected[rows]))
+            spreads.append(as_array(self._merge(*inputs, noise, first.constants, weight, shrinks)))
+            self._write_back(index, groups)
+        spread = join(spreads)
+        out_of_range, observed = spread == OUT_OF_RANGE_SPREAD, spread * units
+        distances = xp.maximum(known + (1 - _DISTANCE_DECAY) * (observed - known), observed)
+        for compressor, rows, estimator in zip(self._compressors, self._rows, estimators, strict=True):
+            compressor.out_of_range, compressor.distances[...] = out_of_range[rows], distances[rows]
+            if estimator is not None:
+                estimator.record(as_tensor(observed[rows]).square().sum() * GROUP_SIZE)
+
+    def _write_back(self, index: int, groups: Array) -> None:
+        """Store the changed weights of a chunk, unless `chunks` has returned a view."""
+        if len(self._blocks) > 1 or self._first.chunks[index].is_padded:
+            values = groups.reshape(-1)
+            for (compressor, weights, _), rows in zip(self._blocks, self._rows, strict=True):
+                compressor.chunks[index].store(weights, values[rows.start * GROUP_SIZE :])
 
 
-class _Constants(NamedTuple):
-    rotation: Tensor
-    code_shifts: Tensor
-    byte_shifts: Tensor
+def _norms(sketch: Array) -> Array:
+    xp = namespace(sketch)
+    return astype(xp.sqrt(xp.einsum("gs->g", sketch * sketch)), xp.float32)
 
 
-class _Kernels:
-    """The random numbers and compiled functions that all blocks share."""
-
-    def __init__(self, vector: Tensor, seed: int | str, compile_after: int) -> None:
-        self.generator = random.Random(seed)
-        # Use a hash, because all hosts need the same numbers and PyTorch's RNG may differ between versions.
-        digest = hashlib.shake_128(b"gosgd").digest(2 * (_SEEDS + GROUP_SIZE))
-        integers = torch.frombuffer(bytearray(digest), dtype=torch.int16)
-        table = torch.stack([1.0 - 2 * (integers & 1), (integers >> 1) / 2**15])
-        table = table.to(vector.device, torch.promote_types(vector.dtype, torch.float32))
-        self._table, self._offsets = table, torch.arange(GROUP_SIZE, device=vector.device)
-        self._rotation = hadamard(GROUP_SIZE).to(vector.device)
-        self.probe = table[1, :GROUP_SIZE] / table[1, :GROUP_SIZE].norm()
-        zeros = vector.new_zeros(GROUP_SIZE)
-        self.zeros = [zeros[:length] for length in range(GROUP_SIZE)]
-        self.sketch, self.encode, self.merge = (
-            CompiledKernel(function, small=_MIN_COMPILE_NUMEL, after=compile_after // 4, options=_FUSE_ROWS)
-            for function in (_sketch, _encode, _merge)
-        )
-
-    def constants(self, bits: int) -> _Constants:
-        rows = torch.arange(_ROWS, dtype=torch.int32, device=self._rotation.device)
-        code_shifts = (rows * bits).view(-1, 1).repeat(1, _COLUMNS)  # broadcasting would prevent vectorization
-        return _Constants(self._rotation, code_shifts, (rows[:bits] * 8).view(-1, 1, 1, 1))
-
-    def noise(self, seed: Tensor) -> Tensor:
-        """Return a message's signs and dither, shape [2, group size]. The seed never leaves the device."""
-        return self._table.index_select(1, self._offsets + seed)
-
-
-def _sketch(groups: Tensor, probe: Tensor) -> Tensor:
-    """Project each group linearly, so that the norm of the result estimates its RMS. A matmul might use TF32."""
-    shape = _SKETCH_SIZE, GROUP_SIZE // _SKETCH_SIZE
-    return (groups.view(-1, *shape) * probe.view(shape)).sum(2)
-
-
-def _rotate(values: Tensor, constants: _Constants) -> Tensor:
-    """Apply the Hadamard transform to each group."""
-    if not torch.compiler.is_compiling():
-        return _matmul(values, constants.rotation)
-    # Butterflies between the rows fuse with the operations before them, and leave an eighth of the matmul.
-    rows = values.unbind(1)
-    for _ in range(_ROWS.bit_length() - 1):
-        pairs = [*zip(rows[::2], rows[1::2], strict=True)]
-        rows = (*(a + b for a, b in pairs), *(a - b for a, b in pairs))
-    # The clone is optimized away. Without it, in-place operations on the view compile to nested index divisions.
-    return _matmul(torch.stack(rows, dim=1), constants.rotation[:_COLUMNS, :_COLUMNS]).clone()
-
-
-def _matmul(values: Tensor, matrix: Tensor) -> Tensor:
-    flat = values.view(-1, matrix.shape[0])
-    return torch.mm(flat, matrix, out=torch.empty_like(flat)).view_as(values)  # `out=` disables autocast
-
-
-def _phases(groups: Tensor, periods: Tensor, noise: Tensor, constants: _Constants) -> Tensor:
-    signs, dither = noise.view(2, _ROWS, _COLUMNS).unbind()
-    frequencies = periods.to(noise.dtype).reciprocal().view(-1, 1, 1)
-    return _rotate((groups * signs).mul_(frequencies).add_(dither).frac_().float(), constants)
-
-
-def _encode(groups: Tensor, periods: Tensor, noise: Tensor, constants: _Constants) -> Tensor:
-    """Return the codes of each column in the low bytes of one integer, shape [groups, 1, columns]."""
-    levels = 2 ** len(constants.byte_shifts.unbind())
-    codes = _phases(groups, periods, noise, constants).mul_(levels).floor_().int().bitwise_and_(levels - 1)
-    return codes.bitwise_left_shift_(constants.code_shifts).sum(1, keepdim=True, dtype=torch.int32)
-
-
-def _merge(
-    groups: Tensor,
-    words: Tensor,
-    periods: Tensor,
-    expected: Tensor,
-    noise: Tensor,
-    constants: _Constants,
-    weight: float,
-    shrinks: bool,
-) -> Tensor:
-    """Merge a message into `groups`. Return the RMS difference of the phases, of which `expected` is the prediction."""
-    levels = 2 ** len(constants.byte_shifts.unbind())
-    step = 1 / levels
-    codes = (words >> constants.code_shifts).bitwise_and_(levels - 1).float()
-    offsets = _phases(groups, periods, noise, constants).sub_(codes, alpha=step).sub_(step / 2)
-    offsets.sub_(offsets.round())
-    # Quantization explains half a step. The expected excess is the Huber loss of the true difference.
-    excess = offsets.abs().sub_(step / 2 + _PHASE_TOLERANCE).relu_().sum(1).sum(1, keepdim=True).div_(GROUP_SIZE)
-    in_range = excess <= _NOISE_THRESHOLD * (0.5 - step / 2) ** 2
-    spread = (excess + 2 * step).mul_(excess).sqrt_()
-    # A period that is far too long would add more noise than it removes distance. Equal weights stay unchanged.
-    gain = spread.clamp(min=expected).mul_(spread).div_(_MIN_SIGNAL_TO_NOISE * step**2 / 12).clamp_(max=1)
-    if not shrinks:
-        gain.fill_(1)
-    differences = _rotate(offsets, constants).mul_(noise[0].view(_ROWS, _COLUMNS))
-    factors = gain.mul_(in_range).mul_(periods) * (-weight / GROUP_SIZE)
-    # Stacking makes the compiler store the factors, instead of computing them again for each row.
-    results = torch.stack([factors, torch.where(in_range, spread, _OUT_OF_RANGE_SPREAD)])
-    groups.addcmul_(differences, results[0].view(-1, 1, 1))
-    return results[1]
+def _finite_or_zero(magnitudes: Array) -> Array:
+    return namespace(magnitudes).where(magnitudes < math.inf, magnitudes, 0)

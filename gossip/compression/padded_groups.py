@@ -5,35 +5,40 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-import torch
-from torch import Tensor
+from gosgd.gossip.compression.arrays import Array, namespace
 
 
 class Chunk(NamedTuple):
     """Consecutive groups that are processed at once."""
 
-    group_size: int
     groups: slice
     elements: slice
-    runs: tuple[int, ...]  # lengths of the stretches of `elements` that are each padded to whole groups
+    runs: tuple[tuple[slice, slice, int], ...]  # a stretch of the vector, its place in the groups, its padding
 
     @property
-    def _is_padded(self) -> bool:
-        return self.runs[0] % self.group_size != 0
+    def is_padded(self) -> bool:
+        return self.runs[0][2] > 0
 
-    def read(self, vector: Tensor, zeros: Sequence[Tensor]) -> Tensor:
-        """Return the values as [groups, group size], without a copy if possible. `zeros[n]` has n elements."""
-        values = vector[self.elements]
-        if self._is_padded:
-            pieces = zip(values.split_with_sizes(self.runs), self.runs, strict=True)
-            values = torch.cat([piece for run, size in pieces for piece in (run, zeros[-size % self.group_size])])
-        return values.view(-1, self.group_size)
+    def pieces(self, vector: Array, zeros: Sequence[Array]) -> list[Array]:
+        """Return the views whose concatenation is the groups. `zeros[n]` has n elements."""
+        if not self.is_padded:
+            return [vector[self.elements]]
+        return [piece for source, _, padding in self.runs for piece in (vector[source], zeros[padding])]
 
-    def write_back(self, vector: Tensor, groups: Tensor) -> None:
-        """Store the changed result of `read`."""
-        if self._is_padded:
-            sizes = [size for run in self.runs for size in (run, -run % self.group_size)]
-            torch.cat(groups.view(-1).split_with_sizes(sizes)[::2], out=vector[self.elements])
+    def store(self, vector: Array, values: Array) -> None:
+        """Copy `values`, which begin with the concatenated `pieces`, back into the vector."""
+        namespace(vector).concatenate([values[place] for _, place, _ in self.runs], out=vector[self.elements])
+
+
+def _chunk(groups: slice, first_element: int, run_sizes: Sequence[int], group_size: int) -> Chunk:
+    runs = []
+    element, position = first_element, 0
+    for size in run_sizes:
+        padding = -size % group_size
+        runs.append((slice(element, element + size), slice(position, position + size), padding))
+        element += size
+        position += size + padding
+    return Chunk(groups, slice(first_element, element), tuple(runs))
 
 
 def group_counts(tensor_sizes: Sequence[int], group_size: int) -> list[int]:
@@ -56,5 +61,5 @@ def split_into_chunks(tensor_sizes: Sequence[int], group_size: int, max_groups: 
             element += size
             group += -(-size // group_size)
             if group == first_group + max_groups or element == numel:
-                yield Chunk(group_size, slice(first_group, group), slice(first_element, element), tuple(runs))
+                yield _chunk(slice(first_group, group), first_element, runs, group_size)
                 first_group, first_element, runs = group, element, []

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from gosgd.gossip.compression.base import Tensors, Workspace
+from gosgd.gossip.compression.modulo import Modulo
+from gosgd.gossip.compression.modulo_batches import ModuloBatches
 from gosgd.gossip.compression.wire_format import WireFormat
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.gossip.weights.vector_copies import lerp_or_copy
@@ -35,6 +37,19 @@ class WeightCodec:
             if message.placement.numel:
                 self.compressors[block] = self.compression.create()
                 self.compressors[block].bind(self.parameters[block], message.placement, workspace)
+        self._batches = self._create_batches()
+
+    def _create_batches(self) -> ModuloBatches | None:
+        compressors = {block: each for block, each in self.compressors.items() if isinstance(each, Modulo)}
+        if len(compressors) < 2 or not self.parameters[0].is_cpu:
+            return None
+        batches = ModuloBatches(compressors, self.parameters, self._format.messages)
+        return batches if batches.size > 1 else None
+
+    def begin_writes(self) -> None:
+        """Promise that the weights stay unchanged between the next writes, up to the next call of this method."""
+        if self._batches is not None:
+            self._batches.begin_writes()
 
     def _write_buffers(self, block: int, message: Tensor) -> Tensors:
         """Copy the module buffers into the message, and return its part for the compressor."""
@@ -50,6 +65,11 @@ class WeightCodec:
 
     def write_and_measure(self, block: int, message: Tensor) -> Tensor:
         """Write a message, and return the approximate sum of squares of its parameters."""
+        if self._batches is not None and block in self.compressors:
+            squares = self._batches.write(block, message)
+            if self._buffers[block].numel():
+                self._write_buffers(block, message)
+            return squares
         compressed = self._write_buffers(block, message)
         if block not in self.compressors:
             return self.parameters[block].new_zeros(())
@@ -63,6 +83,21 @@ class WeightCodec:
             distances.record(self.parameters[block].new_zeros(()))
         if received.numel():
             lerp_or_copy(self._buffers[block], received, weight)
+
+    def can_merge_later(self, block: int) -> bool:
+        return self._batches is not None and block in self.compressors and not self._buffers[block].numel()
+
+    def merge_later(
+        self, block: int, message: Tensor, weight: float, distances: ConsensusErrorEstimator | None
+    ) -> None:
+        """Like `merge`, but the weights change only in `finish_merges`. The message may be overwritten at once."""
+        assert self._batches is not None
+        self._batches.merge_later(block, message, weight, distances)
+
+    def finish_merges(self) -> Iterator[tuple[int, float]]:
+        """Perform the merges of `merge_later`, and yield the block and the coefficient after each."""
+        if self._batches is not None:
+            yield from self._batches.finish_merges()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the states of the compressors, or {} if they have none."""

@@ -48,6 +48,7 @@ class WireFormat:
             placement = Placement(part.start, tuple(stop - start for start, stop in pairwise(edges)), dtype)
             buffers = TensorSpec((len(part) - placement.numel,), dtype)
             self.messages.append(MessageFormat(compression.sizer, placement, buffers))
+        self._is_exact = [self._saves_nothing(block) for block in range(len(parts))]
         largest, capacity = max(map(self.nbytes, range(len(parts)))), len(parts[0]) * dtype.itemsize
         if largest > capacity:
             raise ConfigError(
@@ -60,7 +61,7 @@ class WireFormat:
         """A hash of the compressor's name and of the shapes that it sends."""
         return zlib.crc32(repr((self.compression.name, [message.specs for message in self.messages])).encode())
 
-    def _is_exact(self, block: int) -> bool:
+    def _saves_nothing(self, block: int) -> bool:
         """Return whether a block has too few parameters for compression to save anything."""
         message, uncompressed_bytes = self.messages[block], len(self._parts[block]) * self._itemsize
         if self.compression.is_built_in or not message.placement.numel:
@@ -72,10 +73,10 @@ class WireFormat:
         """Return the size of a block's message. `for_scaling` omits what would not grow with the model."""
         if for_scaling:
             return self.messages[block].scalable_bytes
-        return len(self._parts[block]) * self._itemsize if self._is_exact(block) else self.messages[block].nbytes
+        return len(self._parts[block]) * self._itemsize if self._is_exact[block] else self.messages[block].nbytes
 
     def view(self, slot: Tensor, block: int) -> Tensor:
         """Return a block's message in the buffer `slot`. It keeps the dtype of the weights if it is not compressed."""
-        if self._is_exact(block):
+        if self._is_exact[block]:
             return slot[: max(1, len(self._parts[block]))]  # a network read needs at least one byte
         return slot.view(COMPRESSED)[: max(1, self.nbytes(block))]

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication_matrices import Mix
+from gosgd.gossip.compression.arrays import as_tensor
 from gosgd.gossip.compression.base import Workspace
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.shards import ShardCodec, message_layout, shard_layout, shard_placement
@@ -111,7 +112,7 @@ class CompressedMixing(ABC):
     def _decode(self, codec: ShardCodec, message: Tensor, like: Tensor) -> Tensor:
         decoded = codec.decode(message, like).to(summation_dtype(like.dtype))
         if codec.compressor.has_range:
-            self._context.on_range(codec.compressor.out_of_range)
+            self._context.on_range(as_tensor(codec.compressor.out_of_range))
         return decoded
 
     def state_dict(self) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 import torch
 from torch import Event, Tensor
 
+from gosgd.gossip.compression.arrays import Array
 from gosgd.gossip.weights.divergence import event_recorder
 
 
@@ -36,8 +37,11 @@ class CompletionQueue:
             if self._blocking:
                 self.finish()
 
-    def read_later(self, scalars: list[Tensor], use: Callable[..., None]) -> None:
+    def read_later(self, scalars: list[Array], use: Callable[..., None]) -> None:
         """Call `use` with the values of `scalars`, once the device has computed them."""
+        if not isinstance(scalars[0], Tensor):
+            self.add(None, lambda: use(*scalars))
+            return
         on_host = torch.stack(scalars).to("cpu", non_blocking=True)
         record = event_recorder(scalars[0])
         self.add(None if record is None else record(), lambda: use(*on_host.tolist()))

@@ -119,15 +119,25 @@ class WeightCopier:
             return self._merge(slot, weight, steps, block, overwrite)
         return self.timer.run(Operation.MERGE, partial(self._merge, slot, weight, steps, block, overwrite))
 
+    def merge_later(self, slot: Tensor, weight: float, steps: int, block: int) -> bool:
+        """Leave a merge to the codec's `finish_merges`, if that is faster. Otherwise, do nothing and return False."""
+        if self.codec is None or slot.dtype != COMPRESSED or not self.codec.can_merge_later(block):
+            return False
+        self.codec.merge_later(block, slot, weight, self._due_estimator(weight, steps, block))
+        return True
+
+    def _due_estimator(self, weight: float, steps: int, block: int) -> ConsensusErrorEstimator | None:
+        if weight == 1.0 or steps < self._next_estimate_step[block]:
+            return None
+        self._next_estimate_step[block] = steps + _ESTIMATE_INTERVAL_STEPS
+        return self._error_estimates[block]
+
     def _merge(self, slot: Tensor, weight: float, steps: int, block: int, overwrite: bool) -> Event | None:
-        estimate_error = weight != 1.0 and steps >= self._next_estimate_step[block]
-        if estimate_error:
-            self._next_estimate_step[block] = steps + _ESTIMATE_INTERVAL_STEPS
+        distances = self._due_estimator(weight, steps, block)
         if overwrite:
             weight = 1.0
         message = self.backend.fetch(slot)
         weights, param_count = self._blocks[block], self._parameters[block]
-        distances = self._error_estimates[block] if estimate_error else None
         if self.codec is not None and message.dtype == COMPRESSED:
             self.codec.merge(block, message, weight, distances)
         else:

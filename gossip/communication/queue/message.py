@@ -45,6 +45,9 @@ class Payload(ABC):
 
     needs_own_weights = False
 
+    def begin_batch(self) -> None:  # noqa: B027 (optional)
+        """Note that the weights may have changed, and stay as they are for the writes up to the next call."""
+
     @abstractmethod
     def write(self, slot: Slot | None, message_id: MessageId) -> Event | None:
         """Copy a block of the weights into a message buffer. `slot` is None if a filled buffer is reused."""
@@ -56,6 +59,9 @@ class Payload(ABC):
     @abstractmethod
     def merge(self, slot: Slot, weight: float, step: int, message_id: MessageId) -> Event | None:
         """Set a block of the weights to (1 - weight) * block + weight * slot. `step` is that of the sender."""
+
+    def finish_merges(self) -> None:  # noqa: B027 (optional)
+        """Complete the merges that have only copied their message so far. This follows each series of merges."""
 
 
 @dataclass(slots=True)

@@ -8,12 +8,14 @@ from __future__ import annotations
 import math
 from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import RangeRequest, WorkerId
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.compression.arrays import Array, as_array, as_tensor, astype, namespace
 from gosgd.gossip.compression.base import RoundingCompressor
 from gosgd.gossip.compression.range_monitor import RangeMonitor
 from gosgd.gossip.compression.weight_codec import WeightCodec
@@ -103,9 +105,10 @@ class RangeRequester(CompressionMonitor):
         self._status = transport.status
         self._status_of = transport.status_of
         self._scores = {
-            block: torch.zeros_like(compressor.distances, dtype=torch.int8)
+            block: as_array(torch.zeros_like(as_tensor(compressor.distances)))
             for block, compressor in self._compressors.items()
         }
+        self._samples = [as_array(_sample_rows(parameters)) for parameters in codec.parameters]
         self._monitor = RangeMonitor(len(self._compressors), partial(log.warning, "worker %d: %s", self._rank))
         self._exact_blocks = 0
         self._has_warned_of_distance = False
@@ -132,11 +135,9 @@ class RangeRequester(CompressionMonitor):
 
     def after_merge(self, block: int, weight: float, is_exact: bool) -> None:
         if not is_exact:
-            failed = self._compressors[block].out_of_range
-            scores = self._scores[block].add_(failed, alpha=_FAILURE_SCORE + 1).sub_(1).clamp_(0, _GROUP_LIMIT + 1)
-            counts = [failed.count_nonzero(), (failed & (scores > _BLOCK_LIMIT)).count_nonzero(), scores.max()]
-            self._reads.read_later(counts, partial(self._count, block))
-            self._reads.read_later(self._measure_sizes(block), partial(self._compare_sizes, block))
+            self._reads.read_later(self._score_groups(block), partial(self._count, block))
+            if block not in self._squared_sizes and not self._has_warned_of_distance:
+                self._reads.read_later(self._measure_sizes(block), partial(self._compare_sizes, block))
         elif block in self._approaches:
             self._exact_blocks += 1
             self.weights_replaced(block)  # the distance that has just been removed needs no range
@@ -146,12 +147,19 @@ class RangeRequester(CompressionMonitor):
         elif self._status.wants_exact(block):
             self._exact_blocks += 1
             self._status.set_range_request(block, RangeRequest.QUADRUPLE)
-            self._scores[block].clamp_(max=_BLOCK_LIMIT)
+            as_tensor(self._scores[block]).clamp_(max=_BLOCK_LIMIT)
 
     def _end_approach(self, block: int, is_close: bool) -> None:
         if is_close and block in self._approaches:
             del self._approaches[block]
             self._status.set_range_request(block, RangeRequest.QUADRUPLE)
+
+    def _score_groups(self, block: int) -> list[Array]:
+        """Update the scores, and return the arguments of `_count`."""
+        failed, scores = self._compressors[block].out_of_range, self._scores[block]
+        xp = namespace(scores)
+        self._scores[block] = scores = xp.where(failed, scores + _FAILURE_SCORE, scores - 1).clip(0, _GROUP_LIMIT + 1)
+        return [xp.count_nonzero(failed), xp.count_nonzero(failed & (scores > _BLOCK_LIMIT)), scores.max()]
 
     def _count(self, block: int, failed: int, failed_again: int, highest_score: int) -> None:
         groups = len(self._scores[block])
@@ -165,13 +173,15 @@ class RangeRequester(CompressionMonitor):
         elif request:
             request = RangeRequest(request - 1)
         self._status.set_range_request(block, request)
-        self._monitor.count(groups, failed)
+        self._monitor.count(groups, int(failed))
 
-    def _measure_sizes(self, block: int) -> list[Tensor]:
+    @np.errstate(all="ignore")
+    def _measure_sizes(self, block: int) -> list[Array]:
         """Estimate the mean squares of the distance from the peers and of the weights, each summed over the groups."""
-        distances = self._compressors[block].distances
-        sample = _sample_rows(self._parameters[block]).float()
-        return [distances.square().sum(), sample.square().sum() * (len(distances) / max(1, sample.numel()))]
+        distances, sample = self._compressors[block].distances, self._samples[block]
+        sample = astype(sample, namespace(sample).float32)
+        scale = len(distances) / max(1, len(sample) * _ROW_LENGTH)
+        return [(distances * distances).sum(), (sample * sample).sum() * scale]
 
     def _compare_sizes(self, block: int, distance: float, weights: float) -> None:
         """Judge the whole model, because a single layer may have started at zero."""

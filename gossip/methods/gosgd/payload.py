@@ -58,6 +58,10 @@ class WeightPayload(Payload):
         self.sent_bytes = 0
         self.merged_bytes = 0
 
+    def begin_batch(self) -> None:
+        if self.copier.codec is not None:
+            self.copier.codec.begin_writes()
+
     def write(self, slot: Tensor | None, message_id: MessageId) -> Event | None:
         block, event = message_id.block, None
         self.load_filter.tag(message_id)
@@ -93,6 +97,14 @@ class WeightPayload(Payload):
         staleness = max(0, self._transport.status_of(sender).step - step)
         self._settle_loads()
         kept_parts = self.load_filter.parts_to_keep(message_id, exchange.steps)
+        if sender != self._me:  # not a message that was taken back
+            self.merged_bytes += slot.nbytes
+        self.copier.record_staleness(staleness)
+        is_plain = not kept_parts and self.rule is None and status.state == State.ACTIVE
+        if is_plain and self.copier.merge_later(slot, weight, exchange.steps, block):
+            self.monitor.before_merge(block)
+            return None
+        self.finish_merges()
         kept = [(part, flat.vector[part].clone()) for part in kept_parts]
         self.monitor.before_merge(block)
         if self.rule is not None and self.rule.runner.overrides("merge") and self._is_regular_push(sender):
@@ -106,14 +118,21 @@ class WeightPayload(Payload):
         if status.is_missing_block(block):
             self.monitor.weights_replaced(block)
         flat.write_back(self._spans[block])
-        if sender != self._me:  # not a message that was taken back
-            self.merged_bytes += slot.nbytes
         if exchange.tracer.on:
             self._trace("merge", message_id, weight=weight)
         if status.state == State.JOINING and not status.process_steps:
             exchange.steps = step
-        self.copier.record_staleness(staleness)
         return event
+
+    def finish_merges(self) -> None:
+        if self.copier.codec is None:
+            return
+        merged_blocks = set()
+        for block, weight in self.copier.codec.finish_merges():
+            self.monitor.after_merge(block, weight, is_exact=False)
+            merged_blocks.add(block)
+        for block in merged_blocks:
+            self._exchange.flat.write_back(self._spans[block])
 
     def _is_regular_push(self, sender: WorkerId) -> bool:
         """Return whether a message is ordinary gossip, not sent for a join or exit, or returned undelivered."""

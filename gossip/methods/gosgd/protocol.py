@@ -170,6 +170,7 @@ class MessageQueue(Peers[Peer]):
             then comes back as a message.
         """
         if not batch:  # once is enough for all the messages of a step
+            self.payload.begin_batch()
             for other in self.reachable():
                 if other.pending:
                     self._free_acknowledged_slots(other)
@@ -335,6 +336,7 @@ class MessageQueue(Peers[Peer]):
                     yield message
             if peer.pending and transport.readable(peer.member):
                 self._free_acknowledged_slots(peer)
+        self.payload.finish_merges()
 
     def _open(self, peer: Peer, block: int) -> Message | None:
         """Return a peer's new message for one block, if there is a valid one."""
@@ -428,6 +430,7 @@ class MessageQueue(Peers[Peer]):
                 yield self._cancelled.pop()
             for peer in exited_peers:
                 yield from self._remove_peer(peer)
+            self.payload.finish_merges()
             self.finish()
         self._workers_to_clean_up = [
             worker_id for worker_id in self._workers_to_clean_up if not self._free_worker_slots(worker_id)

@@ -134,7 +134,7 @@ def test_modulo_packs_the_low_bits_of_the_rotated_weights(bits):
     own, sent = nearby_vectors(1280)
     sender = bound({"name": "modulo", "bits": bits}, own)
     seed, period_bytes, packed = sender.encode(sent)
-    signs, dither = sender._kernels.noise(seed).double().numpy()
+    signs, dither = sender.kernels.noise(seed.numpy())[:, 0].astype(float)
     exponents, quarters = np.divmod(period_bytes.numpy().astype(int), 4)
     periods = 2.0 ** (exponents - 40) * (1 + quarters / 4) * (1 + dither[0] / 4)
     rotation = np.ones((1, 1))
@@ -159,7 +159,7 @@ def test_modulo_keeps_under_a_tenth_of_a_model_copy(dtype):
     own, sent = nearby_vectors(128_000, dtype)
     compressor = bound("modulo", own)
     compressor.decode(compressor.encode(sent), own)
-    assert sum(value.nbytes for value in vars(compressor).values() if torch.is_tensor(value)) < 0.1 * own.nbytes
+    assert sum(getattr(value, "nbytes", 0) for value in vars(compressor).values()) < 0.1 * own.nbytes
 
 
 @pytest.mark.parametrize("distance", [0.1, 1e3, 1e5])
@@ -183,7 +183,7 @@ def test_modulo_does_not_depend_on_chunks_or_autocast(monkeypatch):
     sizes = 16, 128, 700, 1, 256, 1000
     own, sent = nearby_vectors(sum(sizes))
     whole = bound("modulo", own, sizes).decode(bound("modulo", own, sizes).encode(sent), own)
-    monkeypatch.setattr(modulo, "_CPU_CHUNK_GROUPS", 3)
+    monkeypatch.setattr(modulo, "CPU_CHUNK_GROUPS", 3)
     with torch.autocast("cpu"):
         chunked = bound("modulo", own, sizes).decode(bound("modulo", own, sizes).encode(sent), own)
     torch.testing.assert_close(chunked, whole)

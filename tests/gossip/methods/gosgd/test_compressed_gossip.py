@@ -11,6 +11,7 @@ import gosgd
 from benchmarks.common import worker_threads
 from gosgd.gossip.communication.membership.member import RangeRequest
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
+from gosgd.gossip.compression import modulo, modulo_batches
 from gosgd.utils.errors import UserError
 
 LOSSLESS = {"rho": 1.0, "compensate": False}
@@ -391,3 +392,26 @@ def test_a_sender_widens_its_range_for_a_receiver_that_it_never_hears_from(worke
     assert failed[0] > 24
     assert failed[2] < 4
     assert receiver.stats()["exact_blocks"] == 0
+
+
+def weights_after_mixed_messages(dtype):
+    """Let several messages arrive for each block, of which some have a wider range and some are exact."""
+    with gossip_workers() as start:
+        team = start(*[MODULO | {"rho": 2.0, "blocks": 5}] * 4, model=lambda: make_model(dtype), apart=False)
+        for step in range(8):
+            team[step % 4].status.set_range_request(step % 5, RangeRequest(1 + step % 3))
+            train(team, 1, noise(0.01))
+        return torch.cat([worker.flat.vector.double() for worker in team])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16], ids=str)
+def test_batches_of_small_blocks_give_the_weights_of_single_messages(dtype, monkeypatch):
+    sizes = []
+    monkeypatch.setattr(modulo_batches, "Batch", lambda blocks: sizes.append(len(blocks)) or modulo.Batch(blocks))
+    batched = weights_after_mixed_messages(dtype)
+    assert max(sizes) >= 4
+    sizes.clear()
+    monkeypatch.setattr(modulo_batches, "CPU_CHUNK_GROUPS", 1)
+    single = weights_after_mixed_messages(dtype)
+    assert not sizes
+    assert ((batched - single).abs() < 1e-6).double().mean() > 0.99  # rounding may flip a code
