@@ -280,8 +280,11 @@ class Overlapping(Collective):
                 )
             return
         if self.steps == 0:
-            if saved_state is not None:
-                self._show("warning: the rule's loaded state is not used at step 0; resume with exchange.start(steps)")
+            if saved_state is not None and saved_state.get("step") != 0:
+                raise UserError(
+                    "got a rule's state from load_state_dict at step 0, where it would be discarded; expected"
+                    " exchange.start(steps), with the value of exchange.steps that was saved with it"
+                )
             return
         (num_missing,) = self.sum([not rules.can_restore(saved_state, self._constant_op())])
         if self.job.workers > 1 and rules.lacks_ranges(None if num_missing else saved_state):

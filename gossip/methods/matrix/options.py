@@ -302,13 +302,8 @@ class MatrixConfig(OverlappingConfig):
             )
         try:
             rule = self._build_sync_mixing(source)
-            if not _is_deterministic(source):
-                problems.append(
-                    f"two calls for one step return different matrices, so workers may disagree; {SEED_ADVICE}"
-                )
-            elif mixing.convergence_warnings(
-                rule.search(NUM_CHECKED_OPS)
-            ):  # check more matrices before warning, because a rarely used edge may still connect the graph
+            # Check more matrices before warning, because a rarely used edge may still connect the graph.
+            if _is_deterministic(source) and mixing.convergence_warnings(rule.search(NUM_CHECKED_OPS)):
                 problems += mixing.convergence_warnings(rule.search(MAX_MIXING_OPS))
         except UserError as error:  # only warn, because the job may end before the invalid matrix
             return [str(error)]

@@ -27,6 +27,8 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 from gosgd.utils.errors import ConfigError, UserError
 
+_SET_BY_GOSGD = ("step", "lr", "rho")
+
 
 class RuleRunner:
     """Runs an update rule on one worker.
@@ -70,6 +72,7 @@ class RuleRunner:
         self._call_check: CallCheck | None = None
         self._state: State = {}
         self._attributes: dict[str, object] = {}
+        self._has_warned = False
         self._first_op: Mix | None = None
         self._gradient_step: int | None = None
         self._step = 0
@@ -116,8 +119,8 @@ class RuleRunner:
             self._state = {} if weights is None else self._rule.init(weights)
         if not isinstance(self._state, dict):
             raise ConfigError(f"rule {self._name}: got {describe_tensor(self._state)} from init, expected a dict")
-        self._split_state()  # reject unserializable state now instead of at the first checkpoint
-        self._attributes = self._attribute_versions()
+        self._split(self._state)  # reject unserializable state now instead of at the first checkpoint
+        self._attributes = self._attributes or self._attribute_versions()  # a load of weights calls `init` again
 
     def _without_autocast(self) -> torch.autocast:
         """Disable autocast, which the user's script may have enabled, so that the update rule keeps full precision."""
@@ -264,15 +267,28 @@ class RuleRunner:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a CPU copy of the rule's state, tagged with the rule name, rank and world size."""
-        self._warn_about_attributes()
-        tree, tensors = self._split_state()
         constant = self._first_op if self._rule.needs_constant_matrix else None
         return {
             "owner": self._owner,
-            "state": from_tree(tree, {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}),
-            "on_host": [name for name, tensor in tensors.items() if tensor.device != self._flat.vector.device],
+            "step": self._step,
+            **self._copy_to_host(self._state),
+            "attributes": self._copy_to_host(self._changed_attributes()),
             "matrix": None if constant is None else torch.tensor(constant.matrix, device="cpu"),
         }
+
+    def _copy_to_host(self, state: State) -> dict[str, Any]:
+        tree, tensors = self._split(state)
+        return {
+            "state": from_tree(tree, {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}),
+            "on_host": [name for name, tensor in tensors.items() if tensor.device != self._flat.vector.device],
+        }
+
+    def _copy_from_host(self, saved: dict[str, Any]) -> State:
+        tree, tensors = self._split(saved["state"])
+        for name, tensor in tensors.items():
+            tensors[name] = tensor.to("cpu" if name in saved["on_host"] else self._flat.vector.device, copy=True)
+        state: State = from_tree(tree, tensors)
+        return state
 
     def can_restore(self, saved: dict[str, Any] | None, move: Mix | None) -> bool:
         """Return whether `saved` matches this rule, rank and world size and, if known, the mixing matrix."""
@@ -282,11 +298,12 @@ class RuleRunner:
 
     def restore(self, saved: dict[str, Any]) -> None:
         """Load a state returned by `state_dict`."""
-        self._state = saved["state"]
-        tree, tensors = self._split_state()
-        for name, tensor in tensors.items():
-            tensors[name] = tensor.to("cpu" if name in saved["on_host"] else self._flat.vector.device, copy=True)
-        self._state = from_tree(tree, tensors)
+        self._state = self._copy_from_host(saved)
+        for name, value in (self._copy_from_host(saved["attributes"]) if "attributes" in saved else {}).items():
+            if isinstance(generator := getattr(self._rule, name, None), torch.Generator):
+                generator.set_state(value.cpu())
+            else:
+                setattr(self._rule, name, value)
         if saved["matrix"] is not None:
             self._first_op = dataclasses.replace(self._identity, matrix=saved["matrix"].cpu().numpy().copy())
 
@@ -295,25 +312,32 @@ class RuleRunner:
         block = [] if self._block == slice(0, self._flat.dimension) else [self._block.start, self._block.stop]
         return [self._name, self._rule.rank, self._rule.workers, *block, *self._shard]
 
-    def _split_state(self) -> tuple[Any, dict[str, Any]]:
+    def _split(self, state: State) -> tuple[Any, dict[str, Any]]:
         try:
-            return to_tree(self._state)
+            return to_tree(state)
         except UserError as error:
             raise ConfigError(f"rule {self._name}: the state cannot be checkpointed: {error}") from None
 
     def _attribute_versions(self) -> dict[str, object]:
-        return {name: _version(value) for name, value in vars(self._rule).items() if name not in ("step", "lr")}
+        return {name: _version(value) for name, value in vars(self._rule).items() if name not in _SET_BY_GOSGD}
 
-    def _warn_about_attributes(self) -> None:
-        changed = [
-            name for name, version in self._attribute_versions().items() if self._attributes.get(name) != version
-        ]
-        if changed and self._attributes and self._rule.rank == self._block.start == 0:
-            self._attributes = {}
-            self._show(
-                f"warning: rule {self._name} changes self.{changed[0]}, which is not checkpointed, so a restart or"
-                " resume resets it; keep it in `state`"
-            )
+    def _changed_attributes(self) -> dict[str, Any]:
+        """Return the attributes that the rule has changed since `init`. They are state, like the entries of `state`."""
+        changed = {}
+        for name, version in self._attribute_versions().items():
+            if name in self._attributes and self._attributes[name] == version:
+                continue
+            value = getattr(self._rule, name)
+            if isinstance(value, torch.Generator) and name in self._attributes:
+                value = value.get_state()
+            try:
+                to_tree({name: value})
+                changed[name] = value
+            except UserError as error:
+                if not self._has_warned and self._rule.rank == self._block.start == 0:
+                    self._has_warned = True
+                    self._show(f"warning: rule {self._name}: a restart or resume resets self.{name}: {error}")
+        return changed
 
 
 def _version(value: object) -> object:

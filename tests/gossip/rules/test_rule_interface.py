@@ -142,16 +142,51 @@ def test_setup_that_bypasses_gradient_hook_of_update_rule_raises():
         exchange.step()
 
 
-def test_warns_that_mutated_rule_attribute_is_not_checkpointed(capsys):
+class KeepsAttributes(gosgd.UpdateRule):
+    def __init__(self):
+        self.calls, self.generator = 0, torch.Generator().manual_seed(0)
+
+    def exchange(self, weights, state, mix):
+        self.calls += 1
+        noise = torch.randn(weights.shape, generator=self.generator)
+        self.velocity = getattr(self, "velocity", 0) + noise / self.calls
+        return weights + self.velocity
+
+
+def train_with_attributes(steps, saved=None, first_step=0):
+    torch.manual_seed(0)
+    model = nn.Linear(2, 2)
+    with gosgd.build("matrix", model, schedule="ring", rule=KeepsAttributes) as exchange:
+        if saved is not None:
+            model.load_state_dict(saved[0])
+            exchange.load_state_dict(saved[1])
+        exchange.start(first_step)
+        for _ in range(steps):
+            exchange.step()
+        return copy.deepcopy(model.state_dict()), exchange.state_dict()
+
+
+def test_attributes_that_a_rule_changes_survive_every_resume():
+    resumed = train_with_attributes(2, train_with_attributes(0, train_with_attributes(2), 2), 2)
+    torch.testing.assert_close(resumed[0], train_with_attributes(4)[0], rtol=0, atol=0)
+
+
+def test_the_state_of_a_later_step_is_not_discarded_at_step_0():
+    train_with_attributes(1, train_with_attributes(0))
+    with pytest.raises(ValueError, match=r"would be discarded; expected exchange\.start\(steps\)"):
+        train_with_attributes(1, train_with_attributes(2))
+
+
+def test_warns_of_a_changed_attribute_that_cannot_be_checkpointed(capsys):
     class Forgetful(gosgd.UpdateRule):
         def exchange(self, weights, state, mix):
-            self.last = weights
+            self.last = weights.numpy()
             return weights
 
     with gosgd.build("matrix", nn.Linear(2, 2), schedule="ring", rule=Forgetful) as exchange:
         exchange.step()
         exchange.state_dict()
-    assert "changes self.last, which is not checkpointed" in capsys.readouterr().err
+    assert "a restart or resume resets self.last: got numpy.ndarray" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("rule", [None, Doubles])

@@ -122,7 +122,6 @@ UNSEEDED = itertools.cycle([graphs.ring(4), graphs.star(4)])
         (CHAIN, "the weights of w2 never reach w1"),
         (np.roll(np.eye(4), 1, 0), "never agree"),
         (schedules.push(0, 4).T, "the mean is not preserved: column 3 has a sum of 1.333333"),
-        (lambda step, workers: next(UNSEEDED), "two calls for one step return different matrices"),
         (graphs.ring(5), "5 rows for 4 workers, so the first is the central variable"),
         (schedules.wrong_later, "step 4: got a sum of 0.5"),
     ],
@@ -130,6 +129,10 @@ UNSEEDED = itertools.cycle([graphs.ring(4), graphs.star(4)])
 def test_problematic_schedule_warns_with_cause(schedule, cause):
     (warning,) = MatrixConfig(schedule=schedule).warnings(4)
     assert cause in warning
+
+
+def test_a_stateful_schedule_gets_no_warning_because_the_workers_compare_their_matrices():
+    assert not MatrixConfig(schedule=lambda step, workers: next(UNSEEDED)).warnings(4)
 
 
 def test_a_permutation_separates_the_workers_unless_a_rule_may_average_what_it_brings():
