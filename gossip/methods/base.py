@@ -266,10 +266,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         loads = watch.take(is_last)
         adopted = [] if self.tracer.on else self._adopt_loads(loads, is_last)  # a replay knows only updates
         unkept = [index for index in loads.keys() - adopted if loads[index]]
-        rejects_loads = self.tracer.on or not self.keeps_loads
+        # Collective workers have a step in common, so they know at once if one of them has not loaded.
+        rejects_loads = self.tracer.on or not self.keeps_loads or self.traits.collective
         if rejects_loads and watch.find_single_load(unkept, ends_step):
             self._reject_load(f"weights were loaded around step {self.steps}")
-        elif unkept and (is_last or not rejects_loads):
+        elif unkept and (is_last or not ends_step or not rejects_loads):
             watch.warn(f"weights were loaded at step {self.steps}")
         if ends_step:
             watch.end_step(is_last)
@@ -281,10 +282,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _reject_load(self, event: str) -> None:
         method = self.Options.model_fields["method"].default
         cause = "with exchange.trace, the exchange" if self.tracer.on else f"the method {method}"
+        fix = "before the first step or after the end of training, or use gosgd or a synchronous method without a trace"
+        if self.keeps_loads and not self.tracer.on:
+            event, fix = f"{event} on only some workers", "on all workers at the same step"
         self.job.checks.fail(
             "loaded_weights",
-            f"{event}, but {cause} takes that for a local update, and would undo or amplify it; load weights before the"
-            " first step or after the end of training, or use gosgd or a synchronous method without a trace",
+            f"{event}, but {cause} takes that for a local update, and would undo or amplify it; load weights {fix}",
         )
 
     def _record_move(self, do: str, **fields: Any) -> None:

@@ -120,13 +120,22 @@ def test_workers_that_load_different_weights_meet_at_their_mean(start):
 
 
 @pytest.mark.slow
-def test_a_load_on_one_worker_gets_a_warning_and_the_workers_still_agree(start):
-    team = start({"method": "diloco", "tau": 4})
+def test_a_load_on_one_collective_worker_stops_the_job(start):
+    team = start({"method": "diloco", "tau": 8})
+    team.ask("train", 3)
+    team.workers[1].ask("load_state_dict", 1)
+    team.workers[0].ask("train", 2)
+    with pytest.raises(RemoteError, match=r"(?s)on only some workers.*on all workers at the same step.*loaded_weights"):
+        team.workers[1].ask("train", 2)
+
+
+@pytest.mark.slow
+def test_an_allowed_load_on_one_worker_is_averaged_in(start):
+    team = start({"method": "diloco", "tau": 4, "allow": ["loaded_weights"]})
     team.ask("train", 3)
     team.workers[1].ask("load_state_dict", 1)
     first, second = team.ask("train", 5)
     assert distance([first], second) < 1e-5
-    assert [len(lines) for lines in team.ask("warnings")] == [0, 1]
 
 
 @pytest.mark.slow
