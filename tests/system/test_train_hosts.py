@@ -144,6 +144,31 @@ def merged_twice(job):
 
 
 @needs_network
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", ["partition", "failure"])
+def test_a_job_fails_if_its_hosts_finish_apart_but_not_if_one_is_lost(job, cluster, fault):
+    (job / "hosts.yaml").write_text(JOB.replace("1000000", "1100").replace("eval_every: 20", "eval_every: 0"))
+    (job / "slowly.py").write_text(SLOWLY)
+    with network(2) as net:
+        hosts = cluster(2, net)
+        hosts.start_all("hosts.yaml")
+        views = until(hosts.views)
+        until(lambda: steps(views, 1) > 20)
+        if fault == "partition":
+            net.cut(1)
+            until(lambda: any("a separate model" in log.read_text() for log in job.glob("run/logs/*/*/stderr.log")))
+            net.mend(1)  # torchrun does not exit without its store
+            assert any(hosts.ended())
+        else:
+            hosts.kill(1)
+            until(lambda: not any(hosts.rooms[0].iterdir()))  # torchrun waits five more minutes for the lost host
+    output = hosts.errors(0) + hosts.errors(1)
+    assert ("have trained a separate model" in output) == (fault == "partition"), output
+    assert (job / "run" / "final" / "model.safetensors").exists()
+
+
+@needs_network
 @pytest.mark.parametrize("seconds", CUTS_S)
 @pytest.mark.slow
 @pytest.mark.parametrize("rho", ["0.5", pytest.param("auto", id="eager", marks=pytest.mark.nightly)])

@@ -174,7 +174,7 @@ class Checkpoints:
     def load_newest_own(self) -> Checkpoint | None:
         """Load the newest undamaged checkpoint that this rank wrote, even if the run has been resumed since."""
         candidates = sorted(
-            (metadata for metadata in _read_all_metadata(self._folder) if metadata.worker == self._rank),
+            (metadata for metadata in read_all_metadata(self._folder) if metadata.worker == self._rank),
             key=_recency_key,
         )
         return self._read_first_intact((metadata.step, metadata.worker) for metadata in candidates)
@@ -186,7 +186,7 @@ class Checkpoints:
             return *_recency_key(metadata)[:2], metadata.worker != self._rank, metadata.worker, -metadata.step
 
         return self._read_first_intact(
-            (metadata.step, metadata.worker) for metadata in sorted(_read_all_metadata(self._folder), key=sort_key)
+            (metadata.step, metadata.worker) for metadata in sorted(read_all_metadata(self._folder), key=sort_key)
         )
 
     def load_newer_checkpoint(self, chosen: CheckpointMetadata, tolerance: int) -> Checkpoint | None:
@@ -199,7 +199,7 @@ class Checkpoints:
             return None
 
         def newer_checkpoints() -> Iterator[tuple[int, int]]:
-            for metadata in sorted(_read_all_metadata(self._folder), key=_recency_key):
+            for metadata in sorted(read_all_metadata(self._folder), key=_recency_key):
                 if metadata.job == chosen.job and _weights_step(metadata) > _weights_step(chosen) + tolerance:
                     yield metadata.step, metadata.worker
 
@@ -217,7 +217,7 @@ class Checkpoints:
 
     def _resume_candidates(self) -> Iterator[tuple[int, int]]:
         """Yield (step, worker) for each checkpoint that this worker could resume from, best candidate first."""
-        candidates = _read_all_metadata(self._folder)
+        candidates = read_all_metadata(self._folder)
         # Without weight averaging, a peer's checkpoint holds a different model. Only a newly added rank may load it.
         if self._models_are_independent:
             candidates = [
@@ -302,7 +302,7 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
 
 def last_saved_job(folder: Path) -> int:
     """Return the number of the last job that has written a checkpoint, or -1."""
-    return max((metadata.job for metadata in _read_all_metadata(folder)), default=-1)
+    return max((metadata.job for metadata in read_all_metadata(folder)), default=-1)
 
 
 def load_for_consensus(folder: Path, interval: int) -> list[Checkpoint]:
@@ -311,7 +311,7 @@ def load_for_consensus(folder: Path, interval: int) -> list[Checkpoint]:
     A worker that left or failed long before the others is omitted, because its weights would undo their progress.
     Synchronous workers contribute the same step.
     """
-    candidates = _read_all_metadata(folder)
+    candidates = read_all_metadata(folder)
     load = cache(lambda worker, step: _try_read(_checkpoint_path(folder, worker, step)))
     while candidates:
         newest = min(candidates, key=_recency_key)
@@ -335,7 +335,7 @@ def load_for_consensus(folder: Path, interval: int) -> list[Checkpoint]:
 def peek_newest_states(folder: Path, job: int) -> dict[int, dict[str, Any]]:
     """Return each worker's newest readable state of a job, by rank, without verifying its checksum."""
     states = {}
-    for metadata in _read_all_metadata(folder):  # sorted by worker and step
+    for metadata in read_all_metadata(folder):  # sorted by worker and step
         if metadata.job == job:
             with contextlib.suppress(UserError):
                 _, states[metadata.worker] = read(
@@ -359,7 +359,7 @@ def estimate_global_step(folder: Path, job: int, workers: int | None = None) -> 
     Args:
         workers: average over this many ranks, and count 0 for those without a checkpoint, which gives a lower bound.
     """
-    all_metadata = [metadata for metadata in _read_all_metadata(folder) if metadata.job == job]
+    all_metadata = [metadata for metadata in read_all_metadata(folder) if metadata.job == job]
     last_steps = {
         metadata.worker: metadata.step for metadata in sorted(all_metadata, key=lambda metadata: metadata.step)
     }
@@ -369,7 +369,7 @@ def estimate_global_step(folder: Path, job: int, workers: int | None = None) -> 
 
 def last_saved_steps(folder: Path, workers: int) -> list[int]:
     """Return the step of each rank's newest checkpoint from a job with this many workers, or 0 if there is none."""
-    oldest_first = sorted(_read_all_metadata(folder), key=lambda metadata: (metadata.job, metadata.step))
+    oldest_first = sorted(read_all_metadata(folder), key=lambda metadata: (metadata.job, metadata.step))
     steps = {metadata.worker: metadata.step for metadata in oldest_first if metadata.workers == workers}
     return [steps.get(rank, 0) for rank in range(workers)]
 
@@ -381,7 +381,7 @@ def check_checkpoint_numel(folder: Path, dimension: int) -> None:
         UserError: the checkpoints belong to another model, or none can be read.
         NewerFormatError: a later release wrote any checkpoint of the run.
     """
-    latest_metadata = max(_read_all_metadata(folder), key=lambda metadata: metadata.job, default=None)
+    latest_metadata = max(read_all_metadata(folder), key=lambda metadata: metadata.job, default=None)
     if latest_metadata is not None and latest_metadata.dimension != dimension:
         raise UserError(
             f"{folder}: got checkpoints of another model, with {latest_metadata.dimension:,} weights, expected"
@@ -400,7 +400,7 @@ def _complete_steps(folder: Path, workers: int) -> set[int]:
     return set.intersection(*({step for step, _ in _list_checkpoints(folder, worker)} for worker in range(workers)))
 
 
-def _read_all_metadata(folder: Path) -> list[CheckpointMetadata]:
+def read_all_metadata(folder: Path) -> list[CheckpointMetadata]:
     paths = [path for worker in _ranks_with_checkpoints(folder) for _, path in _list_checkpoints(folder, worker)]
     return [metadata for path in paths if (metadata := _try_read_metadata(path))]
 

@@ -13,7 +13,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import build_run_summary, write_summary
 from gosgd.trainers.worker.evaluation import ConsensusEvaluation
 from gosgd.trainers.worker.evaluator import Evaluator, MetricSums
-from gosgd.trainers.worker.final_repair import repair_final_model
+from gosgd.trainers.worker.final_repair import check_not_partitioned, repair_final_model
 from gosgd.trainers.worker.options import WorkerOptions
 from gosgd.trainers.worker.simulated_time import SimulatedTimeRecorder
 from gosgd.trainers.worker.time_log import add_time_breakdown
@@ -140,6 +140,7 @@ class FinalResults:
             # If a custom task also defines a metric such as `local_loss`, keep it and drop the per-worker average.
             local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
             write_summary(self._directory, summary, {**metrics, **local_metrics})
+        check_not_partitioned(exchange, self._directory, self._trainer.steps)
 
     def _metrics_for_curve(self, full_metrics: dict[str, float]) -> dict[str, float] | None:
         """Return the final model's metrics on the `run.eval_samples` subset, to compare with earlier evaluations."""

@@ -87,8 +87,8 @@ def test_weights_that_a_script_has_put_aside_for_an_evaluation_are_the_trained_o
     check_exact(traits)
 
 
-def test_a_warning_names_weights_that_a_script_has_changed_for_an_evaluation_without_a_copy(run):
-    train(run, "shift die=60 in=evaluation")
+def test_a_job_fails_if_it_restores_weights_that_a_script_has_changed_for_an_evaluation(run):
+    train(run, "shift die=60 in=evaluation", code=2)
     assert "warning: the script has changed its weights since the update of step 60" in run.output, run.output
 
 

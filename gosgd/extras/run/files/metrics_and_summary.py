@@ -21,6 +21,7 @@ from gosgd.trainers.run_files.run_summary import (
     summary_text,
     write_summary,
 )
+from gosgd.trainers.worker.final_repair import finished_workers
 
 
 class ScriptRecords:
@@ -107,6 +108,11 @@ class ScriptRecords:
         summary["interrupted"] = interrupted
         if exchange.job.workers > 1:
             self._deviations.extend([{"step": 0, "reason": f"the workers train with the method {method}, not as DDP"}])
+        if exchange.missing_workers:
+            summary["missing_workers"] = list(exchange.missing_workers)
+        if not interrupted and (finished := finished_workers(exchange, exchange.missing_workers)):
+            reason = f"workers {finished} have finished training, but the final model lacks their last weights"
+            self._deviations.extend([{"step": exchange.steps, "reason": reason, "check": "incomplete_final_model"}])
         consensus = exchange.consensus()
         lacks_workers = not exchange.traits.steps_together and exchange.publishing.lacks_workers(at_last_step=True)
         if consensus is not None and not lacks_workers:

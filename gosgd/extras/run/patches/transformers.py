@@ -75,7 +75,7 @@ def _check_best_model(trainer: Any) -> None:
     state = trainer.state
     is_expected = trainer.args.load_best_model_at_end and state.best_metric is not None
     if is_expected and not Path(state.best_model_checkpoint or "", "trainer_state.json").is_file():
-        deviations.warn(
+        deviations.warn_of_lost_state(
             f"rank {trainer.args.process_index} has the last model instead of the best, because the best checkpoint is"
             f" missing from {trainer.args.output_dir}; make sure that the script uses the same output_dir after a"
             " restart"

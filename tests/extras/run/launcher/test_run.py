@@ -87,6 +87,42 @@ def test_the_summary_has_the_consensus_error_of_the_last_weights(job):
     assert json.loads((job / "run/final/summary.json").read_text())["consensus_error"] == pytest.approx(2 * 3**2)
 
 
+KILLED_AT_THE_END = """
+import os, signal, time
+from pathlib import Path
+
+import torch
+
+import gosgd
+
+model = torch.nn.ParameterList([torch.zeros(1)])
+Path(f"pid-{os.environ['RANK']}").write_text(str(os.getpid()))
+with gosgd.build("gosgd", model, rho=0) as exchange:
+    exchange.start()
+    exchange.step()
+    if exchange.me.rank == 0:
+        peer = exchange.view.newest(1)
+        while not exchange.view.status(peer).finished:
+            time.sleep(0.01)
+        os.kill(int(Path("pid-1").read_text()), signal.SIGKILL)
+        while not exchange.view.dead(peer):
+            time.sleep(0.01)
+if exchange.holds_consensus:
+    torch.save(model.state_dict(), "model.pt")
+"""
+
+
+@pytest.mark.slow
+def test_a_script_saves_a_model_that_lacks_a_finished_worker_and_the_job_fails(job):
+    (job / "train.py").write_text(KILLED_AT_THE_END)
+    words = ["run", "--workers", "2", "--restarts", "0", "--run-dir", "run", "train.py"]
+    with Command(job, words, environment()) as process:
+        assert process.wait() == 2, process.output(1)
+        assert "incomplete_final_model" in process.output(1)
+    assert (job / "model.pt").exists()
+    assert json.loads((job / "run/final/summary.json").read_text())["missing_workers"] == [1]
+
+
 @pytest.mark.usefixtures("few_plots")
 def test_a_killed_first_worker_returns_and_all_end_with_the_saved_consensus(job):
     during = """

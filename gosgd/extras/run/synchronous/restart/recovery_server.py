@@ -119,7 +119,7 @@ class RecoveryServer:
             return
         if not self._snapshots.has_kept(position) and weights != self._fingerprint():
             steps = self._machine.updates
-            deviations.warn(
+            deviations.warn_of_lost_state(
                 f"the script has changed its weights since the update of step {steps}; {receiver} restores these"
                 " changed weights, so its recovery is not exact"
             )
