@@ -30,7 +30,9 @@ from gosgd.trainers.data.batch import (
     is_on_cpu,
     loader_start_method,
     map_input_tensor,
+    map_tensors,
     supports_pinned_memory,
+    tensors_of,
     to_device,
 )
 from gosgd.trainers.data.custom.class_matching import class_names, label_mapping
@@ -176,10 +178,19 @@ class LoaderData(Data):
         num_samples, loader_copy = 0, copy_loader(loader, evaluation=True, pin_memory=self._pins_memory())
         restrict_for_evaluation(loader_copy, most, shard)
         for batch in _iter_converted_batches(loader_copy, self._num_label_classes, self.device, self.input_dtype):
-            yield batch
-            num_samples += len(get_targets(batch))
-            if most is not None and num_samples >= most:
+            size = len(get_targets(batch))
+            if most is not None and num_samples + size >= most:
+                yield _first_rows(batch, most - num_samples)
                 return
+            yield batch
+            num_samples += size
+
+
+def _first_rows(batch: Batch, rows: int) -> Batch:
+    """Shorten a batch, unless it has a tensor whose rows are not its samples, such as the edges of a graph."""
+    size = len(get_targets(batch))
+    has_row_per_sample = all(tensor.shape[:1] == (size,) for tensor in tensors_of(batch))
+    return map_tensors(lambda tensor: tensor[:rows], batch) if has_row_per_sample else batch
 
 
 def sequential_size(loader: DataLoader[Any]) -> int | None:
@@ -190,11 +201,11 @@ def sequential_size(loader: DataLoader[Any]) -> int | None:
 
 
 def restrict_for_evaluation(loader_copy: DataLoader[Any], most: int | None, shard: EvaluationShard) -> None:
-    """Let the result of `copy_loader` yield only this shard of the batches that contain the first `most` samples."""
+    """Let the result of `copy_loader` yield only this shard of the batches of the first `most` samples."""
     _reseed_loader(loader_copy, 0, 0)  # keeps the evaluation order fixed and leaves the global RNG untouched
     if shard.workers > 1:
         sampler: Any = loader_copy.batch_sampler
-        batches = list(sampler)[: None if most is None else math.ceil(most / sampler.batch_size)]
+        batches = list(BatchSampler(range(len(sampler.sampler))[:most], sampler.batch_size, sampler.drop_last))
         vars(loader_copy)["batch_sampler"] = batches[shard.of(len(batches))]
 
 
