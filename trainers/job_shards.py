@@ -19,6 +19,9 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.shard_records import write_shards
 from gosgd.utils.errors import UserError
 
+_NEEDS_ALL_SETS_SINCE = 14
+"""The first version of the run directory whose jobs stop if they cannot load a worker's held-out set."""
+
 
 class JobShards:
     """Gathers and compares the workers' dataset statistics before training starts."""
@@ -108,7 +111,12 @@ class JobShards:
 
     def held_out_sets(self) -> HeldOutSets:
         """Return access to all workers' test sets. Call `record` first, which gathers their sizes and checksums."""
-        return HeldOutSets(self._run, self._data, self._job.rank, self._fingerprints, self._directory.add_notice)
+        return HeldOutSets(self._run, self._data, self._job.rank, self._fingerprints, self._report_omitted_set)
+
+    def _report_omitted_set(self, problem: str) -> None:
+        if self._directory.first_version() >= _NEEDS_ALL_SETS_SINCE:
+            self._job.checks.fail("omitted_held_out_data", problem)
+        self._directory.add_notice(f"warning: {problem}")
 
     def _gather_shard_contents(self) -> list[ShardContents]:
         data = self._data

@@ -49,8 +49,6 @@ CHECKS = {
     " another worker.",
     "evaluation_on_training_data": "`gosgd evaluate` would split the data differently than the run did, and so score"
     " samples that the model was trained on.",
-    "local_model_in_evaluation": "A loop's `evaluate` calls a module in `state` that each worker changes on its own,"
-    " such as an EMA, so the metrics would not be those of the consensus model.",
     "different_training_data": "The workers would divide one training set among them, but theirs differ in size.",
     "same_samples": "The workers of a loop compute identical gradients, so they train on the same samples.",
     "stream_position": "After a resume, an `IterableDataset` yields other samples than it did before, or a loop's own"

@@ -47,8 +47,8 @@ class SplitConfig(Config):
 
     held_out: Literal["test", "validation"] = Field(
         default="test",
-        description="split used for evaluation; choose `validation` for hyperparameter tuning, which leaves the test"
-        " set unused",
+        description="split that is evaluated during training and at its end; the default is `validation` with"
+        " `train.monitor`, and in a sweep that ranks its runs",
     )
     validation_fraction: float = Field(
         default=0.1,

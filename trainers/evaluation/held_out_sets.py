@@ -18,7 +18,6 @@ from gosgd.trainers.data.custom.custom_dataset import reload_worker_shard
 from gosgd.trainers.evaluation.held_out_digest import sample_checksums
 from gosgd.trainers.run_files.run_summary import WorkerCoverage
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
-from gosgd.utils.checks import Checks
 from gosgd.utils.errors import one_line
 
 
@@ -47,9 +46,7 @@ class HeldOutSets:
     Args:
         fingerprints: size and checksums of each rank's set, or None if that worker has not started. Empty if all
             workers use the same dataset.
-
-    Attributes:
-        checks: if set, a set that cannot be loaded stops the job.
+        report_omission: gets a message for each set that cannot be loaded.
     """
 
     def __init__(
@@ -58,14 +55,13 @@ class HeldOutSets:
         data: Data,
         rank: int,
         fingerprints: Sequence[DatasetFingerprint | None],
-        warn: Callable[[str], None],
+        report_omission: Callable[[str], None],
     ) -> None:
         self._run = run
         self._data = data
         self._rank = rank
         self._fingerprints = fingerprints
-        self._warn = warn
-        self.checks: Checks | None = None
+        self._report_omission = report_omission
         self._data_by_rank: dict[int, Data | None] = {rank: data}
         known_fingerprints = [entry for entry in fingerprints if entry is not None]
         self.differ_by_worker = any(entry != known_fingerprints[0] for entry in known_fingerprints)
@@ -112,12 +108,9 @@ class HeldOutSets:
             problem = "it returns other samples than in that worker"
         except Exception as error:  # the user's code may raise anything if the files exist only on another host
             problem = one_line(str(error))
-        message = (
+        self._report_omission(
             f"the metrics of the consensus model omit the held-out set of worker {rank}, because worker"
             f" {self._rank} cannot load it by calling {self._run.data.path} with RANK={rank}: {problem}; make it"
             " readable there, or use a synchronous method without exchange.local"
         )
-        if self.checks is not None:
-            self.checks.fail("omitted_held_out_data", message)
-        self._warn(f"warning: {message}")
         return None

@@ -26,9 +26,6 @@ from gosgd.trainers.run_files.run_summary import RunSummary
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.trainers.worker.evaluator import Evaluator
 
-_NEEDS_ALL_SETS_SINCE = 14
-"""The first version of the run directory whose jobs stop if they cannot load a worker's held-out set."""
-
 
 class TaskEvaluator(Evaluator):
     def __init__(
@@ -53,8 +50,6 @@ class TaskEvaluator(Evaluator):
         )
         if isinstance(run.data, CustomData) and not isinstance(split_options(run.data).partition, OwnConfig):
             check_same_held_out(exchange.job, data, "return the same on all, or pool them with data.partition.name=own")
-        if directory.first_version() >= _NEEDS_ALL_SETS_SINCE:
-            held_out_sets.checks = exchange.job.checks
         if exchange.job.rank == 0 and not exchange.traits.collective:
             held_out_sets.load_all()  # this worker will evaluate alone, so a missing set shows before training
         self.is_pretrained = is_pretrained(local.bare_model) or run.train.init_from is not None
