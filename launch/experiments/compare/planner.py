@@ -220,7 +220,7 @@ class Planner:
         row = self._predicted(method, settings, budget_s)
         amount = min(math.floor(budget_s / row.step_s / self.steps + 0.1), self._gpus // round(batches))
         if method not in WITH_ACCUMULATION or amount < 2:
-            return replace(row, batches=batches)
+            return replace(row, method=WITH_ACCUMULATION.get(method, method), batches=batches)
         row = self._predicted(method, settings | self._accumulation(settings, amount), budget_s)
         if self.can_accumulate:
             return replace(row, batches=amount * batches)

@@ -20,8 +20,6 @@ _MAX_CORRECTIONS = 2
 _LONGER_JOBS = 1
 """An estimate of the work of the baselines' longer runs, in multiples of the job's."""
 _ORTHOGONALIZED = {"train.orthogonalize": True}
-_CHOOSES_OPTIMIZER_SINCE = 14
-"""A comparison with runs of an earlier version of the run directory continues with the optimizer that they have."""
 
 
 class Stages:
@@ -38,8 +36,7 @@ class Stages:
         run, planner = self.planner.job.config, self.planner
         has_hidden_layer = sum(parameter.ndim > 1 for parameter in planner.flat.parameters) > 1
         is_decided = "orthogonalize" in run.train.model_fields_set or "train.orthogonalize" in self.study.grid.values
-        stored = (one.directory for one in self.study.folder.runs() if one.has_begun)
-        is_decided |= any(directory.first_version() < _CHOOSES_OPTIMIZER_SINCE for directory in stored)
+        is_decided |= self.study.has_earlier_runs  # they keep the optimizer with which they began
         if is_decided or getattr(run.optimizer, "name", None) == "muon" or not has_hidden_layer:
             return []
         print_message("trying train.orthogonalize on one GPU")

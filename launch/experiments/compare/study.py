@@ -22,6 +22,7 @@ from gosgd.launch.experiments.sweep.runs import State
 from gosgd.launch.experiments.sweep.scheduler import Scheduler
 from gosgd.launch.experiments.sweep.values import parse_axis
 from gosgd.launch.jobs.file_digests import file_digests
+from gosgd.launch.jobs.load_config import loop_leaves_split_open
 from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import name_list
@@ -31,6 +32,7 @@ _HEADER = "# gosgd compare overwrites this file. To change the study, edit a cop
 DIVERGED = "diverged"
 _TRIAL_SEED_OFFSET = 100  # beyond the seeds of the final runs
 _MAX_EXTENSIONS = 6
+_PRESENT_RULES_SINCE = 14  # a version of the run directory
 _SET_BY_COMPARE = ("exchange", "simulate", "run", "train.steps", "train.epochs", "train.replicate")
 
 
@@ -42,6 +44,15 @@ def check_own_files(path: Path) -> None:
     for name in ("study.yaml", "best.yaml", "verdict.json"):
         if (path / name).exists():
             raise UserError(f"--out: got {path}, which has its own {name}; expected a new directory")
+
+
+def _explicit_split(run: RunConfig) -> Settings:
+    """Return the split that scores a job, without which `gosgd sweep` would rank the variants on validation data."""
+    if run.train.monitor is not None:
+        return {}
+    if run.loop is None:
+        return {"data.held_out": run.data.held_out or "test"}
+    return {"loop.held_out": "test"} if loop_leaves_split_open(run) else {}
 
 
 class Grid(NamedTuple):
@@ -106,6 +117,11 @@ class Study:
     grids: dict[str, dict[str, list[Any]]] = field(default_factory=dict)
     has_trials: bool = True
     digests: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def has_earlier_runs(self) -> bool:
+        """Whether the comparison began before it chose an optimizer and named its held-out split."""
+        return any(run.has_begun and run.directory.first_version() < _PRESENT_RULES_SINCE for run in self.folder.runs())
 
     def train(self, variants: dict[str, Settings]) -> dict[str, Outcome]:
         """Add or replace variants, and tune and train them. Those that the sweep would reject are not added."""
@@ -199,6 +215,8 @@ class Study:
         study["run"].pop("dir", None)
         if self.grid.values:
             study["tune"] = {"seed": [(seed + _TRIAL_SEED_OFFSET) % 2**31], **self.grid.values}
+        elif not self.has_earlier_runs:
+            study |= _explicit_split(self.job.config)
         study["sweep"] = {"seed": [seed + index for index in range(self.seeds)]}
         study["variants"] = {
             name: settings | ({"tune": self.grids[name]} if name in self.grids else {})

@@ -233,7 +233,7 @@ def _baseline_notes(findings: Findings) -> Iterator[str]:
         yield "only the baselines in --methods were trained, and another one may be faster"
     if planner.job.config.loop and planner.cluster.has_slow_link:
         yield (
-            "gosgd cannot accumulate gradients for a loop, so DDP has no row with accumulation; to try that,"
+            "DDP has no row with accumulation, because gosgd cannot accumulate gradients for a loop; to try it,"
             " accumulate in the loop with worker.no_sync(), and raise --step-time to match"
         )
     results = [*findings.results, *findings.longer]

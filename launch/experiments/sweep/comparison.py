@@ -52,7 +52,7 @@ def _without_bytes(run: RunData) -> RunData:
     """Hide the bytes of a run that stands in for a larger group of workers. The verdict has those of its row."""
 
     def without(line: dict[str, Any]) -> dict[str, Any]:
-        return {key: value for key, value in line.items() if "sent_bytes" not in key}
+        return {key: value for key, value in line.items() if "sent_bytes" not in key and key != "traffic"}
 
     workers = {rank: list(map(without, lines)) for rank, lines in run.workers.items()}
     return replace(run, summary=without(run.summary), evaluations=list(map(without, run.evaluations)), workers=workers)

@@ -197,7 +197,7 @@ def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
     assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("DDP", None, [])
     assert "so use DDP." in out and "control" not in out
     best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
-    assert "simulate" not in best and (best["run"]["eval_every"], best["run"]["log_every"]) == (0, 50)
+    assert "simulate" not in best and not {"eval_every", "log_every"} & best["run"].keys()
 
     assert forked(["train", "runs/job/best.yaml"]) == 0
     under_torchrun("runs/job/best.yaml", "run.dir=torchrun")
@@ -271,7 +271,7 @@ def test_a_job_without_a_known_metric_is_told_what_to_add():
 
 @pytest.mark.slow
 def test_schedules_that_differ_only_halfway_are_named_and_a_changed_file_can_be_ignored():
-    words = "loop.horizon=10", "loop.divides=true", "--methods=one worker,none"
+    words = "loop.horizon=10", "loop.divides=true", "loop.lr=0.01", "--methods=one worker,none"
     verdict, out, _ = compare(*words)
     assert "does not follow total_steps: halfway" in out
     Path("regression.py").write_text(LOOP.replace("torch.randn(16, 16)", "2 * torch.randn(16, 16)"))
@@ -292,23 +292,16 @@ def test_a_study_of_the_user_is_not_overwritten():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("words", "nodes", "baseline"),
-    [
-        ("loop.lr=0.1", 2, "One GPU"),
-        ("loop.lr=1 loop.noise=8 loop.horizon=100000 --workers=4 --hosts=2", 2, "One node"),
-        ("loop.lr=1 loop.noise=8 loop.horizon=100000 --workers=3", 3, "One GPU"),
-    ],
-)
-@pytest.mark.in_ci("loop.lr=1 loop.noise=8 loop.horizon=100000 --workers=3-3-One GPU")
-def test_where_ddp_is_useless_the_speedup_is_at_most_the_number_of_nodes(words, nodes, baseline):
+@pytest.mark.parametrize(("nodes", "gpus", "baseline"), [(3, 1, "One GPU"), (2, 2, "One node")])
+@pytest.mark.in_ci("*GPU")
+def test_where_ddp_is_useless_the_speedup_is_at_most_the_number_of_nodes(nodes, gpus, baseline):
     """With noisy gradients and a constant learning rate, one GPU needs a larger batch, and more steps never suffice."""
-    verdict, out, _ = compare(*words.split(), "--bandwidth=10Mbit/s", "--methods=DDP bf16,one worker,one node,none")
-    if verdict["speedup_range"] is None:
-        assert verdict["best"].startswith("One") and "A control" in out
-    else:
-        low, high = verdict["speedup_range"]
-        assert verdict["baseline"].startswith(baseline) and 1 <= low < high <= nodes * 1.01
+    noisy = "loop.lr=1", "loop.noise=8", "loop.horizon=100000"
+    cluster = f"--workers={nodes * gpus}", f"--hosts={nodes}", "--bandwidth=10Mbit/s"
+    verdict, _, _ = compare(*noisy, *cluster, f"--methods=DDP bf16,{baseline},none")
+    low, high = verdict["speedup_range"]
+    assert verdict["baseline"] == f"{baseline} (accumulation) {nodes}x" and 1 < low < high <= nodes
+    assert all(("(accumulation)" in row["name"]) == ("batches" in row["settings"]) for row in verdict["longer_rows"])
 
 
 @pytest.mark.slow
@@ -325,13 +318,13 @@ def test_a_warmup_that_outlasts_a_row_is_not_taken_for_a_fixed_schedule():
 
 
 @pytest.mark.slow
-def test_neither_a_second_call_nor_an_edit_gives_a_mixed_verdict():
+def test_neither_a_second_call_nor_an_edit_gives_a_mixed_verdict(capfd):
     Path("regression.py").write_text(LOOP + WAITING)
     words = "loop={name: 'regression:waiting'}", "--methods=DDP bf16,none"
     with start(*words) as first:
         until(Path("waits").exists)
-        with start("loop.lr=0.3") as second:
-            assert "which another comparison is using" in second.communicate()[1] and second.returncode == 2
+        assert forked(["compare", "job.yaml", "loop.lr=0.3"]) == 2
+        assert "which another comparison is using" in capfd.readouterr().err
         Path("regression.py").write_text(LOOP.replace("torch.randn(16, 16)", "2 * torch.randn(16, 16)") + WAITING)
         Path("continue").touch()
         assert "got a change of regression.py during the comparison" in first.communicate()[1]

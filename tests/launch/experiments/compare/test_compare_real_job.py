@@ -1,5 +1,6 @@
 """`gosgd compare --shrink`: the trials are small, their times are the real model's, and the real job is launched."""
 
+import csv
 import json
 import sys
 from pathlib import Path
@@ -115,7 +116,8 @@ def test_the_rank_and_the_start_of_powersgd_are_those_of_the_real_model_and_all_
     assert (best["train"]["steps"], best["run"]["eval_every"]) == (10000, 500) and "log_every" not in best["run"]
     assert trial["train"]["orthogonalize"] == best["train"].get("orthogonalize", False) == verdict["orthogonalize"]
     assert ("Every row has" if verdict["orthogonalize"] else "No row has") in verdict["text"][2]
-    assert "0.0" not in Path("runs/job/runs.csv").read_text().splitlines()[1].split(","), "no false count of bytes"
+    (run,) = csv.DictReader(Path("runs/job/runs.csv").read_text().splitlines())
+    assert not any(value for key, value in run.items() if "bytes" in key or "traffic" in key), "they are not the row's"
 
 
 @pytest.mark.slow
