@@ -30,6 +30,7 @@ from gosgd.gossip.simulation.step_times import StepTimes
 _HOSTS, _MBITS, _CONTEXT = 4, 4, 8
 _SIMULATE: dict[str, Any] = {"step_time": 0.2, "jitter": 0.5, "bandwidth": f"{_MBITS}Mbit/s"}
 _TOLERANCE = 0.15
+_ROWS_ON_ALL_HOSTS = "DDP,DDP bf16,DDP PowerSGD,GoSGD,PerSyn,async_diloco"
 
 
 def train(worker: Worker, paced: bool = False) -> None:
@@ -74,7 +75,7 @@ def main(arguments: list[str] | None = None) -> None:
     command = command_line.parser("simulation.verdict", __doc__)
     command.add_argument("--seeds", type=command_line.COUNT, default=3, help="default: %(default)s")
     command.add_argument("--steps", type=command_line.COUNT, default=60, help="default: %(default)s")
-    command.add_argument("--methods", default="", help="as for gosgd compare")
+    command.add_argument("--methods", default=_ROWS_ON_ALL_HOSTS, help="as for gosgd compare")
     args, machine = command_line.begin(command, arguments, seeds=1, steps=30, methods="DDP bf16,async_diloco")
     if reason := network_namespaces.why_none():
         command.error(reason)
@@ -82,7 +83,7 @@ def main(arguments: list[str] | None = None) -> None:
         "name": "verdict",
         "loop": {"name": "benchmarks.simulation.verdict:train"},
         "exchange": {"method": "async_diloco"},
-        "train": {"steps": args.steps, "sampling": "independent"},
+        "train": {"steps": args.steps, "sampling": "independent", "orthogonalize": False},
         "run": {"workers": _HOSTS, "device": "cpu", "tensorboard": False},
         "simulate": _SIMULATE,
     }
@@ -94,15 +95,16 @@ def main(arguments: list[str] | None = None) -> None:
         verdict = json.loads((out / "verdict.json").read_text())
         if not verdict["baseline"]:
             command.exit(1, "the verdict has no speed-up to check\n")
-        baseline = next(row for row in verdict["longer_rows"] if row["name"] == verdict["baseline"])
-        files = {verdict["best"]: out / "best.yaml", baseline["name"]: out / f"launchable/{baseline['runs'][0]}.yaml"}
+        rows = {row["name"]: row for row in verdict["rows"] + verdict["longer_rows"]}
+        pair = verdict["best"], verdict["baseline"]
+        files = {name: out / f"launchable/{rows[name]['runs'][0]}.yaml" for name in pair}
         runs = [
             {"row": name, "seed": seed} | on_hosts(files[name], seed) for seed in range(args.seeds) for name in files
         ]
     keys = "loss", "training_seconds", "with_final_average"
     means = {name: [fmean(run[key] for run in runs if run["row"] == name) for key in keys] for name in files}
     print(report.table(["real runs", *keys], ([name, *(f"{one:.3f}" for one in row)] for name, row in means.items())))
-    speedup, (low, high) = means[baseline["name"]][1] / means[verdict["best"]][1], verdict["speedup_range"]
+    speedup, (low, high) = means[verdict["baseline"]][1] / means[verdict["best"]][1], verdict["speedup_range"]
     holds = (1 - _TOLERANCE) * low <= speedup <= (1 + _TOLERANCE) * high
     print(f"real speed-up {speedup:.2f}: {'' if holds else 'not '}within {_TOLERANCE:.0%} of {low:.2f} to {high:.2f}")
     del verdict["text"]  # it names the temporary folder

@@ -84,7 +84,7 @@ class Row:
         settings: how the job would run on the cluster.
         batches: a baseline's batch per step, in multiples of one GPU's in the job; 0 for other rows.
         shortcut: settings that compute the same updates, but take their time from the prediction.
-        sent_bytes: a worker's predicted bytes per step, which a run with a `shortcut` does not count.
+        sent_bytes: a node's predicted bytes to other nodes per step, which a run with a `shortcut` does not count.
         same_rank_share: the share of its time that PowerSGD needs if the wider real model gets no higher rank.
     """
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import math
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 
 from gosgd.configs.loader import dump_value, flatten
 from gosgd.configs.user_components import import_callable, signature
@@ -17,6 +19,7 @@ from gosgd.launch.experiments.compare.results import Result, SpeedUp
 from gosgd.launch.experiments.compare.rows import DDP, DDP_BF16, NO_COMMUNICATION, ONE_GPU, ONE_NODE
 from gosgd.launch.experiments.report.groups import group_runs
 from gosgd.launch.experiments.report.notes import optimizer_notes
+from gosgd.launch.experiments.report.run_reader import RunData
 from gosgd.launch.experiments.report.simulated_cluster import describe_cluster
 from gosgd.launch.experiments.report.verdict import Verdict, VerdictRow, format_range, round_down
 from gosgd.launch.experiments.sweep.combinations import Settings
@@ -98,10 +101,8 @@ def make_verdict(findings: Findings, job_file: Path) -> Verdict:
 def _record(result: Result, planner: Planner) -> VerdictRow:
     row, runs = result.row, result.outcome.runs
     assert result.seconds is not None and result.score is not None
-    bytes_sent: float | None = row.sent_bytes * row.steps
-    if not row.shortcut:
-        counts = [run.sent_bytes for run in runs if run.sent_bytes is not None]
-        bytes_sent = sum(counts) / len(counts) * planner.real_bytes / planner.flat.vector.nbytes if counts else None
+    counts = [count for run in runs if (count := _bytes_between_nodes(run)) is not None]
+    measured = fmean(counts) * planner.real_bytes / planner.flat.vector.nbytes if counts else None
     return VerdictRow(
         name=result.name,
         method=row.method,
@@ -110,7 +111,7 @@ def _record(result: Result, planner: Planner) -> VerdictRow:
         settings=_describe_settings(result, planner),
         steps=row.steps,
         simulated_seconds=result.seconds,
-        bytes_sent=bytes_sent,
+        bytes_sent=row.sent_bytes * row.steps if row.shortcut else measured,
         score=result.score,
         scores=result.scores,
         tuned=runs[0].tuning.values,
@@ -119,6 +120,20 @@ def _record(result: Result, planner: Planner) -> VerdictRow:
         is_timed_by_prediction=bool(row.shortcut),
         runs=[entry.run.name for entry in result.outcome.entries],
     )
+
+
+def _bytes_between_nodes(run: RunData) -> float | None:
+    """Return the mean bytes that a node's workers have sent to other nodes, or to a parameter server."""
+    if "traffic" not in run.summary:
+        return None if run.config["run.workers"] > 1 else 0.0
+    per_node = run.config["simulate.workers_per_node"]
+    total = sum(
+        nbytes
+        for worker in run.summary["traffic"]
+        for peer, nbytes in worker["sent_bytes_to"].items()
+        if not peer.isdigit() or int(peer) // per_node != worker["rank"] // per_node
+    )
+    return float(total / math.ceil(run.config["run.workers"] / per_node))
 
 
 def _describe_settings(result: Result, planner: Planner) -> str:
@@ -143,6 +158,10 @@ def _score(result: Result) -> str:
     return number(result.score, form) + ("" if result.deviation is None else f" ± {number(result.deviation, form)}")
 
 
+def _in_sentence(name: str) -> str:
+    return f"o{name[1:]}" if name.startswith((ONE_GPU, ONE_NODE)) else name
+
+
 def _lines(findings: Findings) -> Iterator[str]:
     """Yield the cluster, the answer, and what qualifies it."""
     planner, winner, tied = findings.planner, findings.winner, findings.tied
@@ -154,13 +173,15 @@ def _lines(findings: Findings) -> Iterator[str]:
     yield f"{run.run.workers} workers, {describe_cluster(config)}; {format_duration(planner.budget_s)} for each method"
     yield _answer(findings)
     yield from _optimizer_line(findings)
-    alone = [one.name for one in (winner, *tied) if one.row.method in (NO_COMMUNICATION, ONE_GPU, ONE_NODE)]
-    if alone and findings.has_learned:
-        verb = "wins" if len(alone) > len(tied) else "ties"
-        yield (
-            f"A control {verb} ({join_with_and(alone)}): the task is too easy or too short, or the link too slow, to"
-            " show a benefit of training together."
-        )
+    reason = "the task is too easy or too short, or the link too slow, to show a benefit of training together"
+    for result in (winner, *tied) if findings.has_learned else ():
+        verb = "ties" if tied else "wins"
+        if result.row.is_control:
+            yield f"A control {verb} ({result.name}): {reason}."
+            break
+        if result.row.method in (ONE_GPU, ONE_NODE):
+            yield f"{result.name} {verb} without the rest of the cluster: {reason}."
+            break
     exact = [result for result in (*trained, *findings.longer) if result.row.method in (DDP, DDP_BF16)]
     if findings.speedup and any(
         one.row.steps >= winner.row.steps and one.cost > winner.cost for one in exact if one.score
@@ -200,7 +221,7 @@ def _answer(findings: Findings) -> str:
         others = join_with_and([f"{result.name} ({_score(result)})" for result in findings.tied])
         text = f"{winner.name}, with {score}, ties with {others} within the noise."
     if winner.row.is_baseline:
-        return f"{text} No other method clearly beats a baseline here, so use {winner.name}."
+        return f"{text} No other method clearly beats a baseline here, so use {_in_sentence(winner.name)}."
     if findings.speedup is None:
         return f"{text} No baseline has a result, so there is no speed-up."
     low, high, first = findings.speedup
@@ -208,7 +229,8 @@ def _answer(findings: Findings) -> str:
     if first is None:
         text += f" No baseline gets there, so each needs {format_range(low, high)} times as long{caveat}."
     else:
-        text += f" The best baseline, {first.row.method}, needs {format_range(low, high)} times as long{caveat}."
+        baseline = _in_sentence(first.row.method)
+        text += f" The best baseline, {baseline}, needs {format_range(low, high)} times as long{caveat}."
     return text if round_down(low) > 1 else f"{text} So a speed-up is not established."
 
 
@@ -321,8 +343,13 @@ def _how_to_train(findings: Findings, settings: Settings, job_file: Path) -> Ite
         )
     if not findings.has_learned:
         return
-    if "train.grad_accum_steps" in settings:
-        yield "With accumulation, the job's steps draw more samples; lower train.steps to keep their number."
+    run = findings.planner.job.config
+    if findings.real.job.config.train.steps and (
+        share := winner.row.batches / (run.run.workers * run.train.replicate)
+    ) not in (0, 1):
+        yield (
+            f"The global batch is {share:.3g} times the job's, so divide train.steps by that to draw as many samples."
+        )
     if findings.is_stand_in:
         untuned = {key: value for key, value in settings.items() if key not in findings.tuned}
         if "data.batch_size" in untuned:  # the real job has its own

@@ -30,7 +30,7 @@ class VerdictRow(BaseModel):
     settings: str
     steps: int
     simulated_seconds: float
-    bytes_sent: float | None
+    bytes_sent: float | None  # by a node to other nodes, for the real model
     score: float
     scores: list[float]
     tuned: dict[str, object]
@@ -84,7 +84,7 @@ class Verdict(BaseModel):
         """Return the titles, the rows at equal time, and then the baselines' longer runs, each sorted by score."""
         rows = [*self.ranked(self.rows), *self.ranked(self.longer_rows)]
         tuned_keys = list(dict.fromkeys(key for row in rows for key in row.tuned))
-        titles = ["", "settings", self.metric, "simulated s", "steps", "sent per worker", *tuned_keys]
+        titles = ["", "settings", self.metric, "simulated s", "steps", "sent per node", *tuned_keys]
         return [titles, *(self._cells(row, tuned_keys) for row in rows)]
 
     def terminal_table(self) -> str:

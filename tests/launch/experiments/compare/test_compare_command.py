@@ -301,6 +301,8 @@ def test_where_ddp_is_useless_the_speedup_is_at_most_the_number_of_nodes(nodes, 
     verdict, _, _ = compare(*noisy, *cluster, f"--methods=DDP bf16,{baseline},none")
     low, high = verdict["speedup_range"]
     assert verdict["baseline"] == f"{baseline} (accumulation) {nodes}x" and 1 < low < high <= nodes
+    assert not any(row["bytes_sent"] for name, row in by_name(verdict).items() if name.startswith("One"))
+    assert by_name(verdict)["DDP (bfloat16)"]["bytes_sent"] == pytest.approx(500e6 * (1 - 1 / nodes / gpus), rel=0.01)
     assert all(("(accumulation)" in row["name"]) == ("batches" in row["settings"]) for row in verdict["longer_rows"])
 
 

@@ -54,7 +54,7 @@ def plot():
 
 def test_the_table_is_sorted_by_score_with_the_longer_runs_below():
     titles, *rows = verdict().table()
-    assert titles[2:] == ["loss", "simulated s", "steps", "sent per worker", "loop.max_lr"]
+    assert titles[2:] == ["loss", "simulated s", "steps", "sent per node", "loop.max_lr"]
     assert [cells[0] for cells in rows] == ["GoSGD", "PerSyn", "One GPU", "DDP", "One GPU 3x", "One GPU 2x", "DDP 2x"]
     assert rows[0][2:] == ["2.2500 ± 0.0707", "150", "10", "2 GB", "0.1"] and rows[1][-1] != "0.1"
     assert verdict(higher_is_better=True).table()[1][0] == "DDP"
