@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import pkgutil
 import random
 import threading
@@ -42,6 +43,6 @@ def preload(name: str) -> bool:
 
 
 def _process_state() -> tuple[object, ...]:
-    generators = random.getstate(), np.random.get_state()[1].tobytes(), np.random.get_state()[2]
+    generators = random.getstate(), pickle.dumps(np.random.get_state()), torch.get_rng_state().tolist()
     open_files = len(list(Path("/proc/self/fd").iterdir()))
-    return generators, torch.get_rng_state().numpy().tobytes(), threading.active_count(), open_files
+    return generators, threading.active_count(), open_files
