@@ -78,6 +78,7 @@ class SweepFolder:
     """
 
     def __init__(self, path: Path) -> None:
+        self._reuse_keys: dict[tuple[object, ...], str | None] = {}
         self.path = path
         self._index_path = path / _INDEX_FILE
         if path.exists() and not path.is_dir():
@@ -180,11 +181,19 @@ class SweepFolder:
         runs_by_key: dict[str, list[SweepRun]] = {}
         for run in self.runs():
             try:
-                if not run.may_have_changed_on_resume():
-                    runs_by_key.setdefault(config_key(run.config()), []).append(run)
+                if (key := self._key_for_reuse(run)) is not None:
+                    runs_by_key.setdefault(key, []).append(run)
             except ConfigError as error:
                 print_message(f"warning: cannot reuse the earlier run {run.name}: {error}")
         return runs_by_key
+
+    def _key_for_reuse(self, run: SweepRun) -> str | None:
+        """Return a run's `config_key`, or None if it must not be reused. A comparison asks again for every new row."""
+        files = run.job_file, run.directory.resolved
+        state = run.name, run.directory.job_number(), *(file.is_file() and file.read_bytes() for file in files)
+        if state not in self._reuse_keys:
+            self._reuse_keys[state] = None if run.may_have_changed_on_resume() else config_key(run.config())
+        return self._reuse_keys[state]
 
     @contextlib.contextmanager
     def lock_and_prepare(self, entries: Sequence[SweepEntry]) -> Iterator[None]:
