@@ -43,6 +43,8 @@ from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.consensus_error import consensus_error
 from gosgd.gossip.weights.sharded_replicas import reshard
+from gosgd.gossip.weights.weight_checks import check_optimizer_precision
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 
 __all__ = [
@@ -162,6 +164,7 @@ def attach(
             "the optimizer does not update this model's parameters; build it from model.parameters() after fully_shard"
             " and other calls that replace parameters"
         )
+    check_optimizer_precision(optimizers, Checks(allow))
     exchange = build(method, model, job=job, seed=seed, process_group=process_group, allow=allow, **options)
     try:
         for optim in optimizers:

@@ -33,7 +33,7 @@ from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
 from gosgd.gossip.runtime.consensus.consensus_reader import ConsensusReader
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_training_pass
+from gosgd.gossip.runtime.lifecycle.hooks import BeforeTrainingPass, after_each_step
 from gosgd.gossip.runtime.lifecycle.listener import StoppedByPeer, create_listener
 from gosgd.gossip.runtime.lifecycle.skipped_steps import SkippedStepWarning
 from gosgd.gossip.runtime.lifecycle.startup import check_models
@@ -43,6 +43,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.loaded_weights import LoadWatch
 from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook
 from gosgd.gossip.weights.sharded_replicas import Shard, find_shard
+from gosgd.gossip.weights.tensor_pieces import digest
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -247,7 +248,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             raise UserError("step() was called after close(); build a new exchange to continue training")
         self._consensus.raise_if_consensus_loaded("a step")
         if self.steps == 0 and not self.status.started:
-            self.start()
+            self._start_late(has_used_weights=True)
         if self.flat.mirrors_outdated:
             raise UserError(
                 "the flat weight vector was changed but not copied to the lower-precision parameters; call"
@@ -358,8 +359,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._closed = False
         self._interrupted: Callable[[], bool] = lambda: False
         self._show: Callable[[str], None] = lambda line: print(line, file=sys.stderr)  # prints a user-facing message
-        self._start_hook = self._start_at_first_forward_pass()
-        self._hooks: list[RemovableHandle] = [self._start_hook]
+        self._starts_itself = True
+        # A script may call only layers. Those of a sharded model run when its weights are already gathered.
+        callees = nn.ModuleList(models).modules() if self.job.shard is None else models
+        self._start_hook = BeforeTrainingPass(callees, lambda: self.status.started or self.start())
+        self._hooks: list[RemovableHandle] = []
 
     @classmethod
     def check_method_options(cls, options: MethodConfig, workers: int) -> None:
@@ -401,14 +405,32 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             return 0
         return initial_masses(initial_world_size)[self.me.rank]
 
-    def _start_at_first_forward_pass(self) -> RemovableHandle:
-        """Call `start` from a forward hook in training mode. A compiled model starts after its first step instead."""
-        return before_training_pass(self._model, lambda: self.status.started or self.start())
+    def _start_before_update(self, optimizer: Optimizer, *_: object) -> None:
+        if self._starts_itself and not self.status.started:
+            has_gradients = any(parameter.grad is not None for parameter in self.flat.parameters)  # unlike a closure
+            if self._start_late(has_gradients):
+                optimizer.zero_grad()  # they belong to the initial weights, and not to those of the running job
+
+    def _start_late(self, has_used_weights: bool) -> bool:
+        """Start although no forward pass has announced the first step. Return whether the job was already running."""
+        self.flat.check()
+        checksum = digest(self.flat.vector[: self.flat.parameter_size])
+        if self.start() or self.steps:
+            return True
+        if has_used_weights and digest(self.flat.vector[: self.flat.parameter_size]) != checksum:
+            self.job.checks.fail(
+                "late_start",
+                f"worker {self.job.rank} has begun its first step before it got the job's initial weights, because the"
+                " model is compiled, in evaluation mode or never called;"
+                " call exchange.start() before the training loop",
+            )
+        return False
 
     # ---- Setup before `start`
 
     def defer_start(self) -> None:
-        """Disable the automatic call to `start` in the first forward pass."""
+        """Disable the automatic call to `start` in the first forward pass or update."""
+        self._starts_itself = False
         self._start_hook.remove()
 
     def overlap(self, optimizer: Optimizer) -> None:
@@ -418,6 +440,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """
         self._runtime.guard.recovery.optimizers.add(optimizer)
         self.watch(optimizer)
+        if self._starts_itself and not self.status.started:
+            self._hooks.append(register_eager_pre_hook(optimizer, self._start_before_update))
         if self.watches_loads and not self.options.averages_gradients:
             self._hooks += [
                 register_eager_pre_hook(optimizer, lambda *_: self.flat.before_write()),
@@ -771,6 +795,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self._left:
             self.listener.ends(last)
         self._closed = True
+        self._start_hook.remove()
         for hook in self._hooks:
             hook.remove()
         if self._load_watch is not None:

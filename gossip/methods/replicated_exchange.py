@@ -12,7 +12,7 @@ from typing_extensions import Self
 
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.replication import Replication
-from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_training_pass
+from gosgd.gossip.runtime.lifecycle.hooks import BeforeTrainingPass, after_each_step
 from gosgd.utils.errors import UserError
 
 _GRAD_NORM_RTOL = 1e-4
@@ -39,9 +39,9 @@ class ReplicatedExchange(Replication):
         self._started = False
         self._has_stepped = False
         self._closed = False
-        # All DDP ranks must call `start` together, so this hook has to run before that of rank 0's inner `Exchange`.
-        self._start_hook = before_training_pass(self.modules[0], self.start)
-        self._hooks.append(self._start_hook)
+        if self.exchange is not None:  # all DDP ranks must call `start` together
+            self.exchange.defer_start()
+        self._start_hook = BeforeTrainingPass(self.modules, lambda: self._started or self.start())
 
     def watch(self, optimizer: Optimizer) -> None:
         """Register an optimizer, to warn if it trains tensors that are not averaged between workers."""
@@ -57,8 +57,10 @@ class ReplicatedExchange(Replication):
     def defer_start(self) -> None:
         """Disable the automatic call to `start` in the first forward pass."""
         self._start_hook.remove()
-        if self.exchange is not None:
-            self.exchange.defer_start()
+
+    def detach(self) -> None:
+        self._start_hook.remove()
+        super().detach()
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job; see `Exchange.start`."""
@@ -80,10 +82,8 @@ class ReplicatedExchange(Replication):
             exchange.step()
             return exchange.steps, exchange.job_step
 
-        if not self._started:
-            self.start()
         if not self._has_stepped:
-            self._has_stepped = True
+            self._has_stepped = self._started = True  # the exchange starts by itself if it has not yet
             self._lr_scaling.end_search()
             self._check_gradients()
         self.average_buffers()

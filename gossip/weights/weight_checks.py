@@ -1,9 +1,11 @@
-"""Checks that a worker exchanges what it trains."""
+"""Checks that a worker exchanges what it trains, and that its weights are precise enough to be trained."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 
+import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
@@ -17,6 +19,19 @@ _log = logging.getLogger("gosgd")
 
 CHECK_INTERVAL = 100
 """Number of steps between checks that all trainable parameters are exchanged."""
+
+
+def check_optimizer_precision(optimizers: Iterable[Optimizer], checks: Checks) -> None:
+    """Stop if an optimizer of PyTorch or gosgd updates 16-bit weights. Others may compensate for the rounding."""
+    for optimizer in optimizers:
+        dtypes = {one.dtype for group in optimizer.param_groups for one in group["params"] if one.requires_grad}
+        narrow_dtypes = dtypes & {torch.bfloat16, torch.float16}
+        if narrow_dtypes and type(optimizer).__module__.startswith(("torch.optim.", "gosgd.")):
+            checks.fail(
+                "low_precision_weights",
+                f"{type(optimizer).__name__} got trained weights of {narrow_dtypes.pop()}, expected float32, because"
+                " small updates are lost to rounding; keep them in float32, and use torch.autocast for speed",
+            )
 
 
 class WeightChecks:

@@ -48,7 +48,9 @@ class Worker:
         self.spacing = torch.finfo(torch.float16 if torch.float16 in dtypes else torch.bfloat16).eps
         self.model = nn.ParameterList(torch.full([SIZE // len(dtypes)], 1.5, dtype=dtype) for dtype in dtypes)
         self.optimizer = torch.optim.SGD(self.model.parameters(), self.spacing)
-        self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
+        self.exchange = gosgd.attach(
+            self.model, self.optimizer, method=method, allow=["low_precision_weights"], **options
+        )
 
     def deliver(self, updates):
         """Apply one update, then step with zero gradients. Return the total weight change in units of `eps`."""

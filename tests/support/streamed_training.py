@@ -52,6 +52,7 @@ class StreamedWorker(Learner):
             torch.cuda.set_device(rank % gpus)
         super().__init__(rank, dtype, device, **model)
         self.rank, self.lines, self.observed_bytes = rank, [], 0
+        options = {"allow": ["low_precision_weights"]} | options
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
         self.exchange.report_to(self.lines.append)
         self.exchange.publish_regularly(False)

@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 from torch import nn
+from torch.jit import ScriptModule
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook
 
 
-def before_training_pass(model: nn.Module, callback: Callable[[], object]) -> RemovableHandle:
-    """Register a callback that runs before each eager forward pass in training mode, ahead of existing hooks."""
+class BeforeTrainingPass:
+    """Runs a callback before each eager forward pass of one of the modules in training mode, until it is removed."""
 
-    # Use a closure: with a bound method as the hook, deep-copying the model would also copy the callback's owner.
-    def pre_hook(module: nn.Module, inputs: Any) -> None:
-        if not torch.compiler.is_compiling() and module.training and torch.is_grad_enabled():
-            callback()
+    def __init__(self, modules: Iterable[nn.Module], callback: Callable[[], object]) -> None:
+        # Use a closure: with a bound method as the hook, deep-copying the model would also copy the callback's owner.
+        def pre_hook(module: nn.Module, inputs: Any) -> None:
+            if not torch.compiler.is_compiling() and module.training and torch.is_grad_enabled():
+                callback()
 
-    # Prepend the hook so that it runs before FSDP2's pre-forward hook all-gathers the weights.
-    return model.register_forward_pre_hook(pre_hook, prepend=True)
+        modules = [module for module in modules if not isinstance(module, ScriptModule)]  # which support no hooks
+        # Prepend the hook so that it runs before FSDP2's pre-forward hook all-gathers the weights.
+        self._handles = [module.register_forward_pre_hook(pre_hook, prepend=True) for module in modules]
+
+    def remove(self) -> None:
+        while self._handles:
+            self._handles.pop().remove()
 
 
 def after_each_step(optimizer: Optimizer, callback: Callable[[], None]) -> list[RemovableHandle]:

@@ -61,7 +61,9 @@ def train(method, steps, diverge_at=None, steps_together=0, **options):
         model[0].weight.mul_(1 + rank // 2)  # the exchange must synchronize these different initial weights
     wrapped = DistributedDataParallel(model, process_group=group)
     optimizer = new_optimizer(model)
-    with gosgd.attach(model, optimizer, method=method, process_group=group, **options) as exchange:
+    with gosgd.attach(
+        model, optimizer, method=method, process_group=group, allow=["low_precision_weights"], **options
+    ) as exchange:
         for step in range(steps):
             if step < steps_together:
                 dist.barrier()
@@ -98,7 +100,7 @@ def refusal(process_group, **options):
     model = new_model()
     try:
         optimizer = new_optimizer(model)
-        with gosgd.attach(model, optimizer, process_group=process_group, **options):
+        with gosgd.attach(model, optimizer, process_group=process_group, allow=["low_precision_weights"], **options):
             update(model, optimizer, torch.randn(32, 20, generator=generators[rank]))  # without DDP
     except ValueError as error:
         return str(error)

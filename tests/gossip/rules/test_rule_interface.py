@@ -72,7 +72,7 @@ def test_rule_supports_optimizer_closure_and_mixed_dtypes():
 
     model = nn.ParameterList([torch.zeros(2), torch.zeros(1, dtype=torch.bfloat16), torch.zeros(1)])
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
-    with attach(model, optimizer, Shifts):
+    with attach(model, optimizer, Shifts, allow=["low_precision_weights"]):
         optimizer.step(lambda: (model[0].sum() + model[1].sum()).backward())
     assert flat(model).tolist() == [8, 8, 8, 10]
 

@@ -179,6 +179,6 @@ def test_local_sgd_warns_that_weight_copy_in_optimizer_state_is_not_averaged(tea
 def test_attach_accepts_optimizer_over_float32_master_weights():
     model = make_model("mlp").bfloat16()
     optimizer = torch.optim.SGD([parameter.detach().float().requires_grad_() for parameter in model.parameters()], 0.1)
-    with gosgd.attach(model, optimizer) as exchange:
+    with gosgd.attach(model, optimizer, allow=["low_precision_weights"]) as exchange:
         optimizer.step()
     assert exchange.steps == 1
