@@ -31,8 +31,8 @@ CHECKS = {
         torch.optim.Optimizer _accelerator_graph_capture_health_check _cuda_graph_capture_health_check""",
     "the warning about a step that GradScaler skipped needs the expected scale": """
         torch.amp.GradScaler _init_scale _growth_tracker""",
-    "a loop warns of a scheduler that is not attached, and silences a false warning of torch": """
-        torch.optim.lr_scheduler.LRScheduler _wrapped_by_lr_sched _opt_called""",
+    "a loop silences a false warning of torch about the order of steps": """
+        torch.optim.lr_scheduler.LRScheduler _opt_called""",
     "regularizers reject reentrant checkpointing, which only this flag tells from no_grad": """
         torch._C _is_fwd_grad_enabled""",
     "the profiler must not record communication that outlives it": """
@@ -43,6 +43,9 @@ CHECKS = {
 """Names that are used only for checks and diagnostics. Jobs still train if torch lacks them."""
 
 REQUIRED = {
+    "a resumed loop finds out whether its own DataLoader has begun again": """
+        torch.utils.data.dataloader _BaseDataLoaderIter
+        torch.utils.data.dataloader._BaseDataLoaderIter _num_yielded _index_sampler _collate_fn""",
     "nested batches and states; torch has no public pytree module": """
         torch.utils._pytree tree_any tree_flatten tree_leaves tree_map tree_map_only tree_unflatten""",
     "one kernel for many tensors; torch 2.10 has no other names for these": """

@@ -17,6 +17,7 @@ from gosgd.trainers.evaluation.held_out_sets import DatasetFingerprint, HeldOutS
 from gosgd.trainers.run_data import store_pooled_target_scale
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.shard_records import write_shards
+from gosgd.trainers.shared_batches import gather_epoch_lengths
 from gosgd.utils.errors import UserError
 
 _NEEDS_ALL_SETS_SINCE = 14
@@ -36,7 +37,6 @@ class JobShards:
         is_first_process = job.shard is None or job.shard.index == 0
         self._writes_shard_file = job.rank == min(job.local_ranks) and is_first_process
         self._fingerprints: list[DatasetFingerprint | None] = []
-        self._logs_warnings = job.rank == 0 and is_first_process
 
     def sync_epoch_length(self, batches: Batches) -> None:
         """Set the epoch length to the mean over all workers, if their datasets may differ in size.
@@ -49,30 +49,14 @@ class JobShards:
         """
         if self._run.train.epochs is None or not self._epoch_lengths_may_differ():
             return
-        lengths = [length for length in gather(self._job, "epoch", batches.job_epoch) if length is not None]
-        if num_missing := self._job.workers - len(lengths):
-            problem = f"{num_missing} of {self._job.workers} workers have not loaded their data in time"
-            if self._traits.steps_together and not self._traits.rejoins:
-                raise TimeoutError(problem)
-            self._warn(f"{problem}; the epoch length is averaged over the other workers")
+        has_own_shard, needs_all = self._partition is not None, self._traits.steps_together and not self._traits.rejoins
+        lengths = gather_epoch_lengths(self._job, batches.job_epoch, batches, has_own_shard, needs_all)
         batches.job_epoch = fmean(lengths)
-        if self._partition is None and min(lengths) < max(lengths):
-            mismatch = f"epochs of {min(lengths):,} to {max(lengths):,} batches"
-            if self._traits.divides_batches:
-                raise UserError(
-                    f"got {mismatch} across the workers, expected the same data on every worker, because they split one"
-                    " global batch; if each worker loads its own shard, set data.partition.name=own and"
-                    " exchange.method=fully_sync"
-                )
-            if batches.can_pool:
-                self._job.checks.fail(
-                    "different_training_data",
-                    f"got {mismatch} across the workers, expected the same data on every worker, because each draws"
-                    " only its share; if each loads its own shard, set data.partition.name=own",
-                )
-            self._warn(
-                f"the workers have {mismatch}, so an epoch of the job is their mean, {batches.job_epoch:,.1f}; if each"
-                " loads its own shard, set data.partition.name=own"
+        if self._traits.divides_batches and not has_own_shard and min(lengths) < max(lengths):
+            raise UserError(
+                f"got epochs of {min(lengths):,} to {max(lengths):,} batches across the workers, expected the same data"
+                " on every worker, because they split one global batch; if each worker loads its own shard, set"
+                " data.partition.name=own and exchange.method=fully_sync"
             )
 
     def _epoch_lengths_may_differ(self) -> bool:
@@ -91,7 +75,11 @@ class JobShards:
             moments for moments in gather(self._job, "targets", target_moments(self._data)) if moments is not None
         ]
         if num_missing := self._job.workers - len(all_moments):
-            self._warn(f"the target statistics lack the shards of {num_missing} workers, which were not loaded in time")
+            self._job.checks.fail(
+                "late_workers",
+                f"{num_missing} of {self._job.workers} workers have not loaded their data in time, so the targets"
+                " cannot be standardized with the statistics of all shards; see their logs, and start the job again",
+            )
         store_pooled_target_scale(self._data, self._directory, pooled_scale(all_moments))
 
     def record(self) -> None:
@@ -134,7 +122,3 @@ class JobShards:
             )
         self._fingerprints = [DatasetFingerprint(*info["test"]) if info else None for info in shard_infos]
         return [ShardContents(**info["contents"]) if info else ShardContents(None, None) for info in shard_infos]
-
-    def _warn(self, text: str) -> None:
-        if self._logs_warnings:
-            self._directory.add_notice(f"warning: {text}")

@@ -7,7 +7,7 @@ import os
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import REPLICA_DIR_ENV, Job
-from gosgd.gossip.runtime.lifecycle.gathering import share_with_neighbors
+from gosgd.gossip.runtime.lifecycle.gathering import gather, share_with_neighbors
 from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.batch_pool import BatchPool
@@ -29,6 +29,37 @@ def pool_batches(run: RunConfig, job: Job, generation: int, batches: Batches, in
         wait_for_turn = job.clock.wait_for_turn if job.shard is None or job.shard.index == 0 else None
         path = _worker_directory(job).path / f"batch-pool-{index}"
         batches.use_pool(BatchPool(path, ranks, (job.rank, generation), wait_for_turn))
+
+
+def gather_epoch_lengths(
+    job: Job, length: float, batches: Batches, has_own_shard: bool, needs_all: bool
+) -> list[float]:
+    """Return the workers' epoch lengths, whose mean is that of the job. With their own, they would end at other steps.
+
+    A worker that loads its data too late is not waited for if the others' lengths are equal, and compares its own then.
+
+    Args:
+        has_own_shard: whether each worker loads other data.
+
+    Raises:
+        TimeoutError: `needs_all`, but a worker has not loaded its data in time.
+    """
+    lengths = [one for one in gather(job, "epoch", length) if one is not None]
+    shortest, longest = min(length, *lengths), max(length, *lengths)
+    if missing := job.workers - len(lengths):
+        problem = f"{missing} of {job.workers} workers have not loaded their data in time"
+        if needs_all:
+            raise TimeoutError(problem)
+        if has_own_shard or shortest < longest:
+            job.checks.fail("late_workers", f"{problem}, so the length of an epoch is unknown; set train.steps instead")
+    if shortest < longest and batches.splits_data and not has_own_shard:
+        job.checks.fail(
+            "different_training_data",
+            f"got epochs of {shortest:,} to {longest:,} batches across the workers, expected the same data on every"
+            " worker, because each draws only its share; if each loads its own shard, set data.partition.name=own, or"
+            ' pass partition={"name": "own"} to worker.batches',
+        )
+    return lengths
 
 
 def check_stream(job: Job, position: LoaderPosition, index: int = 0, per_process: bool = False) -> None:

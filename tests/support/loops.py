@@ -161,13 +161,15 @@ def classifier(worker, kind, stop_at=None):
 
 def faulty(worker, mistake):
     bare, other = nn.Linear(6, 3).to(worker.device), nn.Linear(6, 3)
+    if mistake == "bfloat16":
+        bare.bfloat16()
     if mistake in ("unused", "unfrozen"):
         bare.extra = nn.Parameter(torch.ones(1), requires_grad=mistake == "unused")
     optimizer = torch.optim.SGD(bare.parameters(), 0.1 + (mistake == "local_rate") * worker.rank)
     second = torch.optim.SGD((other if mistake == "second_model" else bare).parameters())
     scheduler = LambdaLR(optimizer, lambda step: 1)
     evaluate = {"scalar": lambda model: 1.0, "collective_in_evaluate": lambda model: dist.barrier()}.get(mistake)
-    if mistake == "local_ema":
+    if mistake in ("local_ema", "local_teacher"):
         evaluate = lambda model: {"output": other(torch.ones(6)).sum()}  # noqa: E731
     if mistake == "argparse":
         argparse.ArgumentParser().parse_args(["--unknown"])
@@ -182,7 +184,7 @@ def faulty(worker, mistake):
             optimizer,
             schedulers=schedulers,
             evaluate=evaluate,
-            state={"ema": other} if mistake == "local_ema" else None,
+            state={"ema": other} if mistake in ("local_ema", "local_teacher") else None,
         )
     for step in worker.steps():
         alone = worker.rank == 1 and step >= 2
@@ -204,6 +206,8 @@ def faulty(worker, mistake):
         optimizer.step()
         if mistake in ("second_optimizer", "second_model"):
             second.step()
+        if mistake == "local_ema":
+            other.weight.data.lerp_(bare.weight.data, 0.1)
         if mistake == "scheduler":
             scheduler.step()
         if mistake == "vector":

@@ -1,10 +1,12 @@
 """Custom training loops with the idioms of DDP scripts: epochs, a main process, periodic events, streaming, EMA."""
 
+import argparse
 import copy
 import itertools
 import json
 import logging
 import os
+import shutil
 import signal
 import time
 from contextlib import nullcontext
@@ -103,8 +105,11 @@ def scheduled(worker, kind, stop_at=None):
         "per_epoch": lambda: lr_scheduler.StepLR(optimizer, 1, 0.1),
         "cosine_per_epoch": lambda: lr_scheduler.CosineAnnealingLR(optimizer, 3),
         "restarts": lambda: lr_scheduler.CosineAnnealingWarmRestarts(optimizer, worker.total_steps // 3),
-    }.get(kind.removesuffix("_in_state"), lambda: lr_scheduler.ExponentialLR(optimizer, 0.5))()
-    is_attached = not kind.endswith("_in_state")
+        "inverse_time": lambda: lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step)),
+    }.get(kind.removesuffix("_in_state").removesuffix("_own"), lambda: lr_scheduler.ExponentialLR(optimizer, 0.5))()
+    if kind.endswith("_own"):
+        scheduler.arguments = argparse.Namespace()  # which a checkpoint cannot store
+    is_attached = not kind.endswith(("_in_state", "_own"))
 
     def validate(model):
         if kind == "evaluate_in_state":
@@ -112,23 +117,79 @@ def scheduled(worker, kind, stop_at=None):
         return {}
 
     options = {"schedulers": [scheduler]} if is_attached else {"state": {"scheduler": scheduler}}
-    model = worker.attach(model, optimizer, evaluate=validate, **options)
+    model = worker.attach(model, optimizer, evaluate=validate, **({} if kind.endswith("_own") else options))
     for step in worker.steps():
         signal_once(worker, stop_at)
         record(worker, step=step, lr=optimizer.param_groups[0]["lr"])
         update(model, optimizer, regression(4, step + 1000 * worker.rank).tensors)
-        if kind == "delegating_in_state" or (kind == "main_in_state" and worker.is_main):
+        if kind in ("delegating_in_state", "delegating_own") or (kind == "main_in_state" and worker.is_main):
             scheduler.step()
 
 
-def restarting(worker):
+def rate_by_hand(worker, kind, stop_at=None):
+    """Compute a cyclic rate from the step, or a falling one from a counter, which `state` may contain."""
+    (model, optimizer), counter = linear(), {"steps": 0}
+    model = worker.attach(model, optimizer, state={"counter": counter} if kind == "saved" else None)
+    for step in worker.steps():
+        signal_once(worker, stop_at)
+        optimizer.param_groups[0]["lr"] = 0.1 / (1 + (step % 3 if kind == "cyclic" else counter["steps"]))
+        counter["steps"] += 1
+        record(worker, lr=optimizer.param_groups[0]["lr"])
+        update(model, optimizer, regression(4, step + 1000 * worker.rank).tensors)
+
+
+def own_loader(worker, kind, stop_at=None):
+    """Read 8 batches in each epoch in the ways of ported scripts. Only some of these continue after a resume."""
+    (model, optimizer), data, cursor = linear(), regression(32), {"batches": 0}
+    sampler = DistributedSampler(data, worker.world_size, worker.global_rank)
+    loader = DataLoader(data, 4, sampler=sampler)
+
+    def epochs():
+        skipped = worker.step % 8 if kind == "skips_ahead" else 0
+        for epoch in itertools.count(worker.step // 8):
+            sampler.set_epoch(epoch)
+            yield from itertools.islice(loader, skipped, None)
+            skipped = 0
+
+    batches = worker.batches(loader) if kind == "handed_over" else epochs()
+    model = worker.attach(model, optimizer, state={"cursor": cursor} if kind == "saved_cursor" else None)
+    for step in worker.steps():
+        signal_once(worker, stop_at)
+        index = {"cursor": cursor["batches"] % 8, "saved_cursor": cursor["batches"] % 8, "by_step": step % 3}.get(kind)
+        batch = next(batches) if index is None else data[4 * index : 4 * index + 4]
+        cursor["batches"] += 1
+        record(worker, targets=batch[1].flatten().tolist())
+        if kind == "saved_cursor":  # as for per-sample gradients
+            torch.vmap(torch.func.grad(lambda inputs: model(inputs).sum()))(batch[0])
+        update(model, optimizer, (batch[0] + (kind == "augmented") * torch.rand(3), batch[1]))
+
+
+class CountingLinear(nn.Linear):
+    calls = 0
+
+    def forward(self, inputs):
+        self.calls += 1
+        return super().forward(inputs)
+
+    def get_extra_state(self):
+        return self.calls
+
+    def set_extra_state(self, state):
+        self.calls = state
+
+
+def restarting(worker, loses_checkpoint=False):
     """Halve the learning rate once, kill worker 1 once it has a checkpoint, and stop one step after its restart."""
-    model, optimizer = linear()
+    model = CountingLinear(3, 1).double()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
     decay, seen = lr_scheduler.ExponentialLR(optimizer, 0.5), []
     model = worker.attach(model, optimizer, state={"decay": decay, "seen": seen})
     has_restarted = worker.rank == 1 and (worker.run_dir / "signalled").exists()
+    if has_restarted and loses_checkpoint:
+        shutil.rmtree(worker.run_dir / "checkpoints/worker-1")
     for step in worker.steps():
-        record(worker, has_restarted=has_restarted, lr=optimizer.param_groups[0]["lr"], seen=len(seen))
+        lr = optimizer.param_groups[0]["lr"]
+        record(worker, has_restarted=has_restarted, lr=lr, seen=len(seen), calls=model.calls)
         update(model, optimizer, [torch.randn(4, size).double() for size in (3, 1)])
         if worker.every(10**9):
             decay.step()
@@ -137,7 +198,7 @@ def restarting(worker):
             (worker.run_dir / "restarted").touch()
         if (worker.run_dir / "restarted").exists():
             os.kill(os.getpid(), signal.SIGTERM)
-        elif any(worker.run_dir.glob("checkpoints/worker-1/step-*")):
+        elif all(any(worker.run_dir.glob(f"checkpoints/worker-{rank}/step-*.safetensors")) for rank in (0, 1)):
             signal_once(worker, 0, signal.SIGKILL, rank=1)
         time.sleep(0.01)
 
@@ -149,6 +210,8 @@ def own_data(worker, kind, stop_at=None):
     batches = (batch for _ in itertools.count() for batch in loader)
     if kind == "early_batch":
         batches = worker.batches(regression(64), batch_size=4)
+    if kind == "example_batch":
+        next(batches := worker.batches(regression(64), batch_size=4))
     if kind == "same_loader":
         batches = (batch for _ in itertools.count() for batch in DataLoader(regression(64), 4))
     if kind == "global_rng":
@@ -180,7 +243,8 @@ class Rows(IterableDataset):
 def with_logging(worker):
     logging.basicConfig(level=logging.INFO, filename=worker.run_dir / "log.txt", format="%(message)s")
     logging.info("ready")
-    scheduled(worker, "per_epoch")
+    logging.getLogger("gosgd").warning("a warning of ours")
+    scheduled(worker, "restarts")
 
 
 class Counting(IterableDataset):

@@ -31,6 +31,7 @@ from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import BuiltinRunner
 from gosgd.trainers.worker.measurement import Measurement
+from gosgd.utils.checks import Checks, FailedCheckError
 
 CONFIG = """
 name: small
@@ -210,11 +211,13 @@ def test_checkpoints_of_the_first_version_can_be_resumed(source):
     assert torch.equal(whole, parts)
 
 
-def test_integer_buffers_with_mismatched_shape_are_not_restored():
+def test_an_integer_buffer_of_another_shape_stops_a_resume_unless_that_is_allowed():
     model = Counting(3)
     state = unexchanged_state(model, FlatParameters(model))
     state["tensors"] = {"seen": torch.tensor([1, 2]), "norm.num_batches_tracked": torch.tensor(7)}
-    load_unexchanged_state(model, state)
+    with pytest.raises(FailedCheckError, match="size mismatch for seen"):
+        load_unexchanged_state(model, state)
+    load_unexchanged_state(model, state, Checks(["model_state"]))
     assert (int(model.seen), int(model.norm.num_batches_tracked)) == (0, 7)
 
 

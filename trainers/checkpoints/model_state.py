@@ -7,10 +7,10 @@ written by `torch.save` and read by `torch.load(weights_only=True)`, which does 
 from __future__ import annotations
 
 import io
-import logging
 import pickle
 import re
 import tempfile
+from collections.abc import Collection
 from pydoc import locate
 from typing import IO, Any
 
@@ -22,10 +22,11 @@ from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals, 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import local_part, shard_like
 from gosgd.trainers.checkpoints.tensor_file import DTYPE_CODES
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 from gosgd.utils.module_names import rename_for
 
-_log = logging.getLogger("gosgd")
+_PICKLING_ERRORS = pickle.PicklingError, AttributeError, TypeError
 
 
 def unexchanged_state(model: nn.Module, flat: FlatParameters) -> dict[str, Any]:
@@ -42,30 +43,53 @@ def unexchanged_state(model: nn.Module, flat: FlatParameters) -> dict[str, Any]:
     return {"tensors": tensors, "others": torch.frombuffer(byte_stream.getbuffer(), dtype=torch.uint8)}
 
 
-def load_unexchanged_state(model: nn.Module, state: dict[str, Any]) -> None:
-    """Restore the result of `unexchanged_state`, skipping unexpected keys and tensors with mismatched shapes."""
+def load_unexchanged_state(
+    model: nn.Module, state: dict[str, Any], checks: Checks | None = None, skipped_ids: Collection[int] = ()
+) -> None:
+    """Restore the result of `unexchanged_state`, except unexpected keys and the model's tensors in `skipped_ids`."""
+    checks = checks or Checks()
     try:
         extra_state = load_extra_state(io.BytesIO(state["others"].numpy().tobytes()), model)
     except UserError as error:
-        _log.warning("the model's extra state in the checkpoint is not restored: %s", error)
+        checks.fail("model_state", f"{error}, or classes that you pass to torch.serialization.add_safe_globals")
         extra_state = {}
+    current_state = model.state_dict(keep_vars=True)
+    tensors = {
+        name: shard_like(current_state.get(name), tensor)
+        for name, tensor in rename_for(current_state, state["tensors"]).items()
+        if id(current_state.get(name)) not in skipped_ids
+    }
     try:
-        current_state = model.state_dict()
-        saved = rename_for(current_state, state["tensors"])
-        tensors = {name: shard_like(current_state.get(name), tensor) for name, tensor in saved.items()}
         model.load_state_dict(tensors | rename_for(current_state, extra_state), strict=False)
     except RuntimeError as error:  # torch raises this after it has loaded all matching entries
-        _log.warning("some buffers in the checkpoint do not match the model and are not restored: %s", error)
+        checks.fail(
+            "model_state",
+            f"got a checkpoint that the model cannot load ({' '.join(str(error).split())[:300]}); give its buffers"
+            " their final shapes when you build it, or keep them in get_extra_state()",
+        )
 
 
-def load_unfrozen_parameters(model: nn.Module, flat: FlatParameters, state: dict[str, Any]) -> None:
-    """Restore the part of another worker's `unexchanged_state` that all share: layers that were unfrozen later."""
-    local_ids = flat.local_ids()
-    parameters = dict(model.named_parameters())
-    saved = rename_for(parameters, state["tensors"])
-    for name, parameter in parameters.items():
-        if name in saved and id(parameter) not in local_ids:
-            parameter.detach().copy_(shard_like(parameter, saved[name]))
+def has_extra_state(model: nn.Module) -> bool:
+    return any(type(module).get_extra_state is not nn.Module.get_extra_state for module in model.modules())
+
+
+def check_extra_state(model: nn.Module, checks: Checks) -> None:
+    """Stop the job if a checkpoint or the final model would lack something that `get_extra_state` returns."""
+    for name, value in model.state_dict().items() if has_extra_state(model) else ():
+        if not isinstance(value, Tensor) and (problem := _pickling_error(value)):
+            checks.fail(
+                "model_state",
+                f"got {name!r}, which torch.save cannot write ({problem}), expected plain values, arrays and tensors"
+                " from get_extra_state()",
+            )
+
+
+def _pickling_error(value: Any) -> Exception | None:
+    try:
+        torch.save(value, io.BytesIO())
+    except _PICKLING_ERRORS as error:
+        return error
+    return None
 
 
 def split_state_dict(model: nn.Module, any_dtype: bool = False) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -86,18 +110,13 @@ def split_state_dict(model: nn.Module, any_dtype: bool = False) -> tuple[dict[st
 
 
 def save_extra_state(others: dict[str, Any], file: IO[bytes]) -> None:
-    """Save extra state to an empty file. If any value cannot be pickled, log a warning and save an empty dict."""
+    """Save extra state to an empty file. Leave out the values that `check_extra_state` has reported."""
     try:
         torch.save(others, file)
-    except (pickle.PicklingError, AttributeError, TypeError) as error:
-        _log.warning(
-            "the model's extra state (%s) is not saved, because torch.save cannot pickle it: %s",
-            ", ".join(others),
-            error,
-        )
+    except _PICKLING_ERRORS:
         file.seek(0)
         file.truncate()
-        torch.save({}, file)
+        torch.save({name: value for name, value in others.items() if not _pickling_error(value)}, file)
 
 
 def load_extra_state(byte_stream: IO[bytes], model: nn.Module) -> dict[str, Any]:

@@ -211,6 +211,7 @@ class Batches:
         is_indexed: whether `start` reads the batches of `reader.positions`, so that workers can share them in a pool.
 
     Attributes:
+        splits_data: whether each worker draws only its share of the indices, so that all need the same data set.
         loader_position: checks a stream, and its resume; None for data with random access.
         open_slice_loader: returns a loader for row ranges of a batch that vary between steps, or None if unsupported.
         make_slice_iterator: like `start`, but loads only a fixed range of rows of each batch; None if unsupported.
@@ -225,7 +226,7 @@ class Batches:
         parts: int = 1,
         is_indexed: bool = False,
     ) -> None:
-        self.can_pool = is_indexed and reader.sampling == "once"
+        self.splits_data = self.can_pool = is_indexed and reader.sampling == "once"
         self.loader_position: LoaderPosition | None = None
         self.batch_size = batch_size
         self.open_slice_loader: Callable[[], BatchSliceLoader | None] = lambda: None

@@ -24,6 +24,8 @@ from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.weights.optimizer_hooks import run_eagerly
 from gosgd.gossip.weights.orthogonal_updates import orthogonalize
 from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.gossip.weights.tensor_pieces import digest
+from gosgd.gossip.weights.weight_checks import check_optimizer_precision
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.checkpoints.warm_start import WarmStart
 from gosgd.trainers.config import get_method_options, get_method_traits
@@ -48,6 +50,7 @@ from gosgd.utils.secret_options import mask_secrets
 _log = logging.getLogger("gosgd")
 _AVERAGES_PASSES_SINCE = 13
 """The first version of the run directory whose loops regularize more than the last forward pass."""
+_CHECKS_PRECISION_SINCE = 14
 _LOADING_ADVICE = "raise loader_workers of worker.batches, or num_workers of its DataLoader"
 
 
@@ -68,6 +71,10 @@ def _combine(modules: Any, device: torch.device) -> nn.Module:
         if not isinstance(module, Regularizer):
             models[str(name)] = getattr(module, "_orig_mod", module)
     return next(iter(models.values())) if len(models) == 1 else nn.ModuleDict(models)
+
+
+def _checksums(module: nn.Module) -> list[int]:
+    return [digest(parameter.detach()) for parameter in module.parameters()]
 
 
 class AttachedLoop:
@@ -96,14 +103,18 @@ class AttachedLoop:
         self._evaluate = evaluate and partial(self._run_evaluation, partial(evaluate, modules))
         has_one_model = context.job.workers == 1 or get_method_options(run).averages_gradients
         self._local_modules = {
-            name: one for name, one in objects.items() if isinstance(one, nn.Module) and not has_one_model
+            name: (one, _checksums(one))
+            for name, one in objects.items()
+            if isinstance(one, nn.Module) and not has_one_model
         }
+        self._checked_evaluations: set[int] = set()
         model = _combine(modules, context.device)
         regularizers = [module for module in tree_leaves(modules) if isinstance(module, Regularizer)]
         if context.directory.first_version() < _AVERAGES_PASSES_SINCE:
             for regularizer in regularizers:
                 regularizer.count_only_last_pass()
         self._modules = nn.ModuleList([model, *regularizers])
+        self._attached_modules = tree_leaves(modules)
         if run.train.init_from is not None:
             warm_start = WarmStart(run, model, rebuild_from_checkpoints)
             for line in warm_start.describe(None)[1:]:
@@ -118,6 +129,8 @@ class AttachedLoop:
         )
         if run.train.orthogonalize:  # each model has its own output layer
             orthogonalize([one for one in tree_leaves(modules) if one not in regularizers], self._optimizers.all)
+        if context.directory.first_version() >= _CHECKS_PRECISION_SINCE:
+            check_optimizer_precision(self._optimizers.all, context.job.checks)
         profile = create_profiler(run, context.directory, context.job)
         state_class = LoopTrainingState if run.train.replicate == 1 else ReplicatedLoopState
         self.state = state_class(
@@ -215,7 +228,9 @@ class AttachedLoop:
         context, run = self._context, self._context.run
         self._fix_duration()
         self._find_untrained()
-        self._checks = LoopChecks(context, self.exchange, self._flat, self._assembly.shard, self.state)
+        self.state.own_schedulers = self._optimizers.find_own_schedulers()
+        shard, modules = self._assembly.shard, self._attached_modules
+        self._checks = LoopChecks(context, self.exchange, self._flat, shard, self.state, modules)
         if run.train.sampling not in ("once", "independent") and not context.batches:
             raise UserError("got train.sampling for a loop without worker.batches, expected no such key; remove it")
         generation = self._assembly.sampler_id.generation
@@ -348,25 +363,32 @@ class AttachedLoop:
     def _run_evaluation(self, evaluate: Callable[..., Any], step: int, *batch: Any) -> Any:
         samples, progress = self.state.samples_per_step, self._context.progress
         self._is_evaluating = True
+        called: set[str] = set()
         with contextlib.ExitStack() as checks:
             checks.enter_context(progress.evaluating(step))
             if self._watch is not None:
                 checks.enter_context(self._watch.evaluating())
-            for name, module in self._local_modules.items():
+            for name, (module, _) in self._local_modules.items():
                 for layer in module.modules():
-                    checks.enter_context(layer.register_forward_pre_hook(partial(self._warn_of_local_module, name)))
+                    checks.enter_context(layer.register_forward_pre_hook(lambda *_, name=name: called.add(name)))
             metrics = evaluate(*batch)
         self._is_evaluating = False
+        for name in called if step not in self._checked_evaluations else ():
+            self._checked_evaluations.add(step)
+            self._check_local_module(name)
         if self.state.samples_per_step != samples:
             raise UserError(
                 "evaluate: got batches from worker.batches, expected a DataLoader, which repeats its samples"
             )
         return metrics
 
-    def _warn_of_local_module(self, name: str, *_: Any) -> None:
-        if self._local_modules.pop(name, None) is not None:
-            _log.warning(
-                "evaluate uses state[%r], which is one worker's own copy and not a consensus; to average it, leave its"
-                " parameters unfrozen and attach it, as in worker.attach([model, ema], optimizer)",
-                name,
+    def _check_local_module(self, name: str) -> None:
+        """A constant module, such as a teacher, is the same on all workers, so `evaluate` may use it."""
+        module, checksums = self._local_modules[name]
+        if _checksums(module) != checksums:
+            del self._local_modules[name]
+            self._context.job.checks.fail(
+                "unexchanged_tensors",
+                f"evaluate uses state[{name!r}], which is one worker's own copy and not a consensus; to average it,"
+                " leave its parameters unfrozen and attach it, as in worker.attach([model, ema], optimizer)",
             )

@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import gc
-import logging
 import math
 from collections.abc import Iterator, Sequence
 from functools import partial
-from statistics import fmean
 
 from torch import Tensor
-from torch.utils.data import DataLoader
 
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.gathering import gather, share_with_neighbors
+from gosgd.gossip.runtime.lifecycle.gathering import share_with_neighbors
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.checkpoints.selection import peek_newest_states
-from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.user_state import decode
 from gosgd.trainers.torch_settings.rng_state import comparable_rng_states
 from gosgd.utils.errors import UserError
-
-_log = logging.getLogger("gosgd")
 
 
 def infer_per_process(context: LoopContext, batch_size: int) -> bool:
@@ -44,40 +37,6 @@ def infer_per_process(context: LoopContext, batch_size: int) -> bool:
         f" per_process=True if each process draws the whole batch size, as under torchrun ({workers * replicas} batches"
         f" per step), or per_process=False if the processes of a worker split it ({workers} per step)"
     )
-
-
-def agree_on_epoch(job: Job, batches: LoopBatches, needs_all: bool) -> int | None:
-    """Return the workers' mean steps per epoch. With their own lengths, they would end at different steps."""
-    if batches.steps_per_epoch is None:
-        return None
-    lengths = [length for length in gather(job, "epoch", batches.steps_per_epoch) if length is not None]
-    if needs_all and len(lengths) < job.workers:
-        raise TimeoutError(f"{job.workers - len(lengths)} of {job.workers} workers have not loaded their data in time")
-    mean = round(fmean(lengths))
-    if min(lengths) < max(lengths) and batches.stream.can_pool:
-        job.checks.fail(
-            "different_training_data",
-            f"got epochs of {min(lengths)} to {max(lengths)} steps across the workers, expected the same data on every"
-            ' worker, because each draws only its share; if each loads its own shard, pass partition={"name": "own"} to'
-            " worker.batches",
-        )
-    elif min(lengths) < max(lengths) and not batches.is_partitioned:
-        _log.warning(
-            "the workers have epochs of %d to %d steps, so an epoch of the job is their mean, %d; if each loads its own"
-            ' shard, pass partition={"name": "own"} to worker.batches',
-            *(min(lengths), max(lengths), mean),
-        )
-    return mean
-
-
-def warn_of_own_data_loader() -> None:
-    """Call this after the first iteration of a resumed loop that has no `worker.batches`."""
-    types = set(map(type, gc.get_objects()))
-    if any(one.__module__ == DataLoader.__module__ and hasattr(one, "__next__") for one in types):
-        _log.warning(
-            "the position in the loop's own DataLoader is not restored, so samples may be repeated or skipped; pass it"
-            " to worker.batches"
-        )
 
 
 class GradientComparison:

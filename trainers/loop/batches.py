@@ -150,12 +150,6 @@ class LoopBatches(Iterator[Any]):
             iter if options.per_process else self._split,
             self.position,
         )
-        if self._is_distributed and self._readers > 1 and draws_whole_set(loader):
-            _log.warning(
-                "the sampler of this %s draws from the whole data set in every process, so their samples overlap in an"
-                " epoch; for disjoint ones, use DistributedSampler(data, worker.world_size, worker.global_rank)",
-                type(loader).__name__,
-            )
 
     @cached_property
     def steps_per_epoch(self) -> int | None:
@@ -164,7 +158,8 @@ class LoopBatches(Iterator[Any]):
         if batches is None:
             return None
         if self.position is not None:
-            batches //= self._readers if self._readers > 1 and draws_whole_set(self.loader) else 1
+            if self._readers > 1 and not self.stream.splits_data and draws_whole_set(self.loader):
+                batches //= self._readers
         elif not isinstance(self.options.partition, OwnConfig) and (self.is_partitioned or not self._is_distributed):
             batches = self._whole_size // (self._readers * self.batch_size)
         return max(1, batches // self.options.batches_per_step)

@@ -1,24 +1,26 @@
-"""Decides when each of the warnings about a loop's likely mistakes is checked."""
+"""Decides when each of the checks for a loop's mistakes runs."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from torch.optim.lr_scheduler import CyclicLR
-from torch.utils.data import DataLoader, IterableDataset, Sampler
+from torch import nn
 
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.trainers.loop.batch_checks import GradientComparison, warn_of_own_data_loader
+from gosgd.trainers.loop.batch_checks import GradientComparison
 from gosgd.trainers.loop.context import LoopContext
-from gosgd.trainers.loop.learning_rate_checks import CollapseWatch, RateComparison, learning_rates
+from gosgd.trainers.loop.learning_rate_checks import CollapseWatch, RateComparison
+from gosgd.trainers.loop.restart_checks import OwnLoaders
 from gosgd.trainers.loop.state import LoopTrainingState
+from gosgd.utils.checks import Checks
 
 _log = logging.getLogger("gosgd")
-_RESUMES_DATA = DataLoader, IterableDataset, Sampler
+_MISCOUNTED_STEPS = 3
+"""A single step may draw another batch, for example in place of a damaged one."""
 
 
 class LoopChecks:
@@ -31,16 +33,23 @@ class LoopChecks:
         flat: FlatParameters,
         shard: Shard,
         state: LoopTrainingState,
+        modules: Sequence[nn.Module],
     ) -> None:
         run, job = context.run, context.job
         self._exchange, self._state, self._batches = exchange, state, context.batches
-        self._progress = context.progress
+        self._progress, self._modules, self._checks = context.progress, modules, job.checks
+        self._resume_checks = Checks(job.checks.allowed)  # which raise at once: a checkpoint would store the mistake
+        self._own_loaders: OwnLoaders | None = None
+        self._miscounted_steps = 0
         self.gradients = GradientComparison(flat.parameters, job, shard)
-        self._collapse = CollapseWatch(state.steps)
-        self._decaying = [one.optimizer for one in state.optimizers.step_schedulers if not isinstance(one, CyclicLR)]
         self._rates: RateComparison | None = None
+        if exchange is not None:
+            state.optimizers.after_advance = CollapseWatch(
+                state.optimizers.step_schedulers, state.steps, job.checks
+            ).observe
         if exchange is not None and job.workers > 1:
-            self._rates = RateComparison(exchange.job, state.optimizers.all, state.steps)
+            attempt = 0 if exchange.traits.rejoins else exchange.me.generation
+            self._rates = RateComparison(exchange.job, state.optimizers.all, state.steps, attempt)
         if flat.untrained and ":" in str(getattr(run.exchange, "rule", "")):
             _log.warning(
                 "exchange.rule also acts on %s, which no optimizer trains; if the rule has an outer optimizer, it must"
@@ -51,43 +60,57 @@ class LoopChecks:
     @contextlib.contextmanager
     def iteration(self, position: int) -> Iterator[None]:
         state, exchange = self._state, self._exchange
+        if exchange is not None and (not self._batches or any(batches.drawn_early for batches in self._batches)):
+            state.inputs.begin_iteration(position, self._modules)
         with self.gradients.iteration(is_new_job=exchange is not None and exchange.steps == state.iterations):
             yield
         if exchange is None:
             return
-        if state.iterations == 0:
-            self._check_first_iteration(exchange)
-        if state.iterations == 1:  # the first one may have prefetched
-            self._check_batches_per_step()
+        self._check_data_position(position)
+        self._check_schedule_position(position)
+        self._check_batches_per_step()
         if self._rates is not None:
             self._rates.end_iteration(position)
-        if self._collapse.is_active and self._decaying:
-            self._collapse.observe(position, max(learning_rates(self._decaying)))
 
     def end(self) -> None:
         if self._rates is not None:
             self._rates.close()
 
-    def _check_first_iteration(self, exchange: Exchange) -> None:
+    def _check_data_position(self, position: int) -> None:
         state = self._state
-        if not state.is_restored:
-            if state.objects and (exchange.me.generation or exchange.me.rank >= exchange.job.workers):
-                _log.warning("worker %d has no checkpoint of its own, so its `state` starts afresh", exchange.me.rank)
-        elif any(batches.drawn_early for batches in self._batches):
-            _log.warning(
-                "a batch that was drawn before worker.steps() is the job's first one, also after this resume; if the"
-                " loop trains on it, a sample is repeated and another skipped, so call next(batches) inside the loop"
+        if not state.is_restored or state.iterations > 1:
+            return
+        if self._own_loaders is None:
+            self._own_loaders, has_begun_again = OwnLoaders(position), state.inputs.read_pending()
+        else:
+            has_begun_again, self._own_loaders = self._own_loaders.have_begun_again(), None
+        if has_begun_again:
+            self._resume_checks.fail(
+                "stream_position",
+                f"the loop's data begins again at step {position}, so samples would be repeated and others skipped;"
+                " pass a DataLoader to worker.batches, keep the position of another loader in the state= of"
+                " worker.attach, and draw each batch inside the step that trains on it",
             )
-        elif not self._batches and not any(isinstance(one, _RESUMES_DATA) for one in state.objects.values()):
-            warn_of_own_data_loader()
+
+    def _check_schedule_position(self, position: int) -> None:
+        state = self._state
+        # Reading a rate that is a tensor would wait for the device.
+        rates = [group["lr"] for group in state.optimizers.unscheduled_groups() if isinstance(group.get("lr"), float)]
+        if state.first_rates.observe(position, list(map(float, rates))) and state.is_restored and not state.iterations:
+            self._resume_checks.fail(
+                "schedule_position",
+                f"the learning rate is that of the job's first step again at step {position}, so its schedule has begun"
+                " again; compute it from worker.step, or keep its counter in the state= of worker.attach",
+            )
 
     def _check_batches_per_step(self) -> None:
         if not (self._batches and self._progress.uses_epochs):
             return
         drawn, declared = self._batches[0].drawn_in_step, self._batches[0].options.batches_per_step
-        if drawn not in (0, declared):
-            _log.warning(
-                "a step draws %d batches, but the length of an epoch assumes %d; call worker.batches(...,"
-                " batches_per_step=%d)",
-                *(drawn, declared, drawn),
+        self._miscounted_steps = 0 if drawn in (0, declared) else self._miscounted_steps + 1
+        if self._miscounted_steps == _MISCOUNTED_STEPS:
+            self._checks.fail(
+                "batches_per_step",
+                f"got steps that draw {drawn} batches, expected {declared}, on which the length of an epoch depends;"
+                f" call worker.batches(..., batches_per_step={drawn})",
             )

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import copy
-import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -13,11 +12,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils._pytree import tree_leaves
 
+from gosgd.trainers.loop.own_schedulers import OwnSchedulers, find_schedulers, with_inner_schedulers
 from gosgd.trainers.optim.optimizers import param_group_options, restore
 from gosgd.utils.errors import UserError
 from gosgd.utils.secret_options import mask_remembered
-
-_log = logging.getLogger("gosgd")
 
 
 def trained_ids(optimizer: Optimizer) -> set[int]:
@@ -38,12 +36,6 @@ def _addresses(tree: Any) -> set[int]:
     return {leaf.data_ptr() for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)}
 
 
-def _with_inner_schedulers(scheduler: LRScheduler) -> list[LRScheduler]:
-    """A scheduler that delegates, as after a warm-up, may stop counting its own steps."""
-    inner = [value for value in tree_leaves(vars(scheduler)) if isinstance(value, LRScheduler)]
-    return [scheduler, *(nested for one in inner for nested in _with_inner_schedulers(one))]
-
-
 class LoopOptimizers:
     """Advances the schedulers, saves and restores both, and notices optimizers that were not attached.
 
@@ -54,6 +46,7 @@ class LoopOptimizers:
     Attributes:
         settings: whatever the schedules may depend on, without secrets. Set it and `steps_per_epoch` before the first
             step.
+        after_advance: called with each position that the schedulers reach, also when a resume replays them.
     """
 
     def __init__(
@@ -66,14 +59,16 @@ class LoopOptimizers:
     ) -> None:
         self.all = list(dict.fromkeys(inner for optimizer in optimizers for inner in _with_inner(optimizer)))
         self.step_schedulers, self.epoch_schedulers = schedulers, epoch_schedulers
+        self.after_advance: Callable[[int], None] = lambda position: None
         self._schedulers, self._local_objects = [*schedulers, *epoch_schedulers], local_objects
         self.settings, self.steps_per_epoch = "", 1
         self._parameter_ids = set(map(id, modules.parameters()))
         self._check_attached()
         self._initial_options = copy.deepcopy([param_group_options(optimizer) for optimizer in self.all])
-        self._counted = [inner for one in self._schedulers for inner in _with_inner_schedulers(one)]
+        self._counted = [inner for one in self._schedulers for inner in with_inner_schedulers(one)]
         self._counts = self._step_counts()
         self._position = 0
+        self._scheduled = [one.optimizer for one in self._schedulers]
         self._saved = [one for one in local_objects if isinstance(one, Optimizer)]
         self._first_seen: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
 
@@ -89,7 +84,6 @@ class LoopOptimizers:
                     ' only on the step; pass it as state={"scheduler": ...}, and step it yourself'
                 )
             vars(scheduler.optimizer)["_opt_called"] = True  # torch would warn when a worker starts at a later step
-        scheduled = [getattr(one, "optimizer", None) for one in (*self._schedulers, *self._local_objects)]
         for optimizer in self.all:
             name = type(optimizer).__name__
             if outside := trained_ids(optimizer) - self._parameter_ids:
@@ -97,12 +91,17 @@ class LoopOptimizers:
                     f"worker.attach: {name} trains {len(outside)} tensors outside the attached modules, expected none;"
                     " attach all trained modules and regularizers as a list, and make single tensors parameters of one"
                 )
-            if hasattr(optimizer.step, "_wrapped_by_lr_sched") and optimizer not in scheduled:
-                _log.warning(
-                    "%s has a scheduler that is not attached, so it counts only this worker's steps and starts again"
-                    " after a resume; pass it to worker.attach as schedulers= or epoch_schedulers=, and do not step it",
-                    name,
-                )
+
+    def find_own_schedulers(self) -> OwnSchedulers:
+        """Call this before the first step, for the schedulers that the loop has not attached in any way."""
+        found = find_schedulers(self.all)
+        self._scheduled = [scheduler.optimizer for scheduler in found]
+        attached = [*self._schedulers, *(one for one in self._local_objects if isinstance(one, LRScheduler))]
+        known = [inner for one in attached for inner in with_inner_schedulers(one)]
+        return OwnSchedulers([one for one in found if one not in known], self.all)
+
+    def unscheduled_groups(self) -> list[dict[str, Any]]:
+        return [group for one in self.all if one not in self._scheduled for group in one.param_groups]
 
     def check_foreign(self, optimizer: Optimizer, iteration: int) -> None:
         """Reject a step of an optimizer that was not attached, unless it is temporary, as in a search for inputs."""
@@ -130,6 +129,7 @@ class LoopOptimizers:
             self._position += 1
             for scheduler in self.step_schedulers if self._position % self.steps_per_epoch else self._schedulers:
                 scheduler.step()
+            self.after_advance(self._position)
         self._counts = self._step_counts()
 
     def check_schedulers(self) -> None:
@@ -145,6 +145,7 @@ class LoopOptimizers:
         return {
             "states": states,
             "given": self._initial_options,
+            "schedulers": len(self._schedulers),
             "position": self._position,
             "settings": self.settings,
         }
@@ -155,6 +156,7 @@ class LoopOptimizers:
         replayed = copy.deepcopy([param_group_options(optimizer) for optimizer in self.all])
         settings = mask_remembered(state["settings"])  # earlier releases stored the secrets
         is_changed = settings != self.settings or state["given"] != self._initial_options
+        is_changed |= state.get("schedulers", len(self._schedulers)) != len(self._schedulers)
         results = []
         for optimizer, saved, given, current in zip(self.all, state["states"], state["given"], replayed, strict=True):
             results.append(restore(optimizer, saved, given, current if is_changed else given))

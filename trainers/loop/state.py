@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from collections.abc import Mapping, Sequence
 from numbers import Real
@@ -22,7 +23,9 @@ from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
+from gosgd.trainers.loop.own_schedulers import OwnSchedulers
 from gosgd.trainers.loop.progress import LoopProgress
+from gosgd.trainers.loop.restart_checks import FirstValue, InputWatch
 from gosgd.trainers.loop.user_state import Generator, decode, encode, load_encoded
 from gosgd.trainers.run_files.worker_records import LOGGED_BY_WORKER
 from gosgd.trainers.torch_settings.profiling import StepProfiler
@@ -60,6 +63,7 @@ class LoopTrainingState(TrainingState):
     Attributes:
         data_wait: None in simulated time, and without `batches`.
         is_restored: whether a checkpoint was loaded.
+        inputs, first_rates: tell whether the loop's own data or schedule begins again after a resume.
     """
 
     divergence_advice = "lower the learning rate or clip the gradients"
@@ -81,6 +85,8 @@ class LoopTrainingState(TrainingState):
         self._progress, self._device, self.profile = progress, device, profile
         self.data_wait: DataWaitTimer | None = None
         self.is_restored = False
+        self.inputs, self.first_rates = InputWatch(), FirstValue()
+        self.own_schedulers = OwnSchedulers()
         self._shard = Shard()
         self.optimizer_name = "+".join(type(optimizer).__name__ for optimizer in optimizers.all)
         self.last_metrics = {}
@@ -143,11 +149,14 @@ class LoopTrainingState(TrainingState):
             self.data_wait.recorder = recorder
 
     def close(self) -> None:
+        self.inputs.close()
         for batches in self._batches:
             batches.close()
 
     def state_dict(self) -> dict[str, Any]:
+        self.inputs.read_pending()
         return {
+            "first_values": [dataclasses.asdict(one) for one in (self.inputs.first, self.first_rates)],
             "optimizer": encode(self.optimizers.state_dict()),
             "last_position": self._progress.last_position,
             "epoch_steps": self.epoch_steps,
@@ -158,6 +167,7 @@ class LoopTrainingState(TrainingState):
     def _process_state(self) -> dict[str, Any]:
         return super()._process_state() | {
             "state": {name: encode(value.state_dict()) for name, value in self._own_objects().items()},
+            "schedulers": self.own_schedulers.state_dict(),
             "loaders": [_loader_state(batches.position) for batches in self._batches],
             "unlogged_metrics": (self.averaged_steps, self._plain_sums()),
         }
@@ -170,6 +180,7 @@ class LoopTrainingState(TrainingState):
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
         self._load_positions(state)
+        self.inputs.first, self.first_rates = (FirstValue(**one) for one in state.get("first_values", ({}, {})))
         optimizer_state = decode(state["optimizer"]) | {"position": max(0, self._progress.last_position)}
         if not optimizer or not self.optimizers.load_state_dict(optimizer_state):
             _log.warning("the checkpoint is from a different optimizer: the optimizer state starts empty")
@@ -178,6 +189,7 @@ class LoopTrainingState(TrainingState):
         if not self.is_restored:  # a follower in a new job keeps what it has initialized
             return
         self._load_loaders(process_state)
+        self.own_schedulers.load_state_dict(process_state.get("schedulers", {}))
         is_own = own and self._shard.index <= len(state.get("processes", ()))
         for name, value in self._own_objects().items():
             if isinstance(value, Generator) and not is_own:  # two processes would draw the same numbers
@@ -190,23 +202,21 @@ class LoopTrainingState(TrainingState):
     def load_data_position(self, state: dict[str, Any]) -> None:
         self._continue_from(state, own=False)
 
-    def load_after_restart(self, state: dict[str, Any]) -> None:
+    def load_after_restart(self, state: dict[str, Any], own: bool) -> None:
+        if not own:  # `seek` finds the position in the data
+            state = state | {"batches": [batches.stream.state_dict() for batches in self._batches], "loaders": []}
         restore_rng = snapshot_rng(self._device)  # the same random numbers might crash the worker again
         generations = [batches.stream.state_dict()["incarnation"] for batches in self._batches]
-        self._continue_from(state, own=True)
+        self._continue_from(state, own)
         for batches, generation in zip(self._batches, generations, strict=True):
             batches.start(generation)
         restore_rng()
 
     def _continue_from(self, state: dict[str, Any], own: bool) -> None:
-        """Let a worker with other weights continue, with fresh moments but the options that `state` may have set."""
-        if self.objects or own:
-            options = [saved | {"state": {}} for saved in state["optimizer"]["states"]]
-            self.load_state_dict(state | {"optimizer": state["optimizer"] | {"states": options}}, own=own)
-            self.averaged_steps, self._sums = 0, {}
-        else:
-            self._load_positions(state)
-            self._load_loaders(state)
+        """Let a worker with other weights continue, with fresh moments but the options that the loop may have set."""
+        options = [saved | {"state": {}} for saved in state["optimizer"]["states"]]
+        self.load_state_dict(state | {"optimizer": state["optimizer"] | {"states": options}}, own=own)
+        self.averaged_steps, self._sums = 0, {}
 
     def _load_loaders(self, process_state: dict[str, Any]) -> None:
         for batches, saved in zip(self._batches, process_state.get("loaders", ()), strict=False):
@@ -219,6 +229,12 @@ class LoopTrainingState(TrainingState):
             completed = round(completed * self.epoch_steps / state["epoch_steps"])
         self._progress.last_position, self.is_restored = completed - 1, completed > 0
         partitions = [batches.partitioning for batches in self._batches]
+        if not state["partitions"]:  # the loop has handed its own loader to `worker.batches` since
+            for batches in self._batches:
+                position = batches.stream.position_of(completed * batches.options.batches_per_step)
+                position.pop("pool", None)
+                batches.stream.load_state_dict(position)
+            return
         if partitions != state["partitions"]:
             raise UserError(
                 f"--resume: got calls of worker.batches for {partitions}, expected {state['partitions']} as in the"

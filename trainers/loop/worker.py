@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
+from statistics import fmean
 from typing import Any, TypeVar, cast
 
 import torch
@@ -19,15 +20,16 @@ from gosgd.configs.user_components import import_object
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.config import RunConfig, get_method_traits
+from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.local_step.device_and_threads import choose_device
 from gosgd.trainers.loop.attached import AttachedLoop, LoopStopped
-from gosgd.trainers.loop.batch_checks import agree_on_epoch, infer_per_process
+from gosgd.trainers.loop.batch_checks import infer_per_process
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches, as_loader, given_batch_size
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.user_state import as_stateful
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.shared_batches import check_stream
+from gosgd.trainers.shared_batches import check_stream, gather_epoch_lengths
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
@@ -124,8 +126,11 @@ class Worker:
         batches = LoopBatches(dataset, given, spec, len(created), self.device, self._shard)
         if batches.position is not None:
             check_stream(job, batches.position, len(created), bool(given.per_process))
-        if run.train.epochs and not created and not job.elastic:
-            batches.steps_per_epoch = agree_on_epoch(job, batches, get_method_traits(run).steps_together)
+        if run.train.epochs and not created and not job.elastic and (steps := batches.steps_per_epoch):
+            per_step, needs_all = given.batches_per_step, get_method_traits(run).steps_together
+            has_own_shard = isinstance(given.partition, OwnConfig)
+            lengths = gather_epoch_lengths(job, steps * per_step, batches.stream, has_own_shard, needs_all)
+            batches.steps_per_epoch = round(fmean(lengths) / per_step)
         created.append(batches)
         return batches
 

@@ -12,7 +12,12 @@ from torch import Tensor
 
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
-from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, load_unfrozen_parameters, unexchanged_state
+from gosgd.trainers.checkpoints.model_state import (
+    check_extra_state,
+    has_extra_state,
+    load_unexchanged_state,
+    unexchanged_state,
+)
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
 from gosgd.trainers.checkpoints.selection import (
     Checkpoint,
@@ -90,6 +95,7 @@ class WorkerCheckpoints:
         self.personal = PersonalLayers(local.bare_model, exchange, directory) if exchange.flat.local_ids() else None
         self._job_number = max(0, directory.job_number())
         self._may_warn = writers.shard.index == 0
+        check_extra_state(local.bare_model, exchange.job.checks)
 
     def save(self, start_global_step: int, wait: bool = False) -> None:
         """Copy the state and write it in the background; with `wait`, return when it is written.
@@ -106,6 +112,7 @@ class WorkerCheckpoints:
             method_state["rule"] = describe_shard_states(method_state["rule"], self._shard)
         global_step = exchange.job_step
         trainer = self._trainer
+        check_extra_state(trainer.bare_model, exchange.job.checks)
         full_vector = exchange.flat.whole(exchange.flat.vector)
         metadata = CheckpointMetadata(
             step=exchange.steps,
@@ -174,8 +181,9 @@ class WorkerCheckpoints:
         if checkpoint is None:
             if resume:
                 self._check_no_checkpoints_exist()
-            if traits.rejoins and exchange.me.generation > 0:
-                self._restore_after_restart()
+            is_late = exchange.me.generation > 0 or exchange.me.rank >= exchange.job.workers
+            if traits.rejoins and self._shard.any(is_late):
+                self._restore_before_joining()
             return 0
         metadata, state = checkpoint
         if not exchange.flat.has_fingerprint(metadata.fingerprint):
@@ -213,15 +221,26 @@ class WorkerCheckpoints:
         own_step = steps if saved_by_this_worker else self._recover_own_step(checkpoint, step_scale)
         return traits.first_step(own_step, self.restored_global_step)
 
-    def _restore_after_restart(self) -> None:
-        """Read what a rejoining worker cannot fetch from the job: its personalized layers, and a loop's state."""
-        if self.personal is None and not self._trainer.has_user_state:
+    def _restore_before_joining(self) -> None:
+        """Read what a worker cannot fetch from the running job: personalized layers, extra state and a loop's state."""
+        trainer = self._trainer
+        has_state = trainer.has_user_state or has_extra_state(trainer.bare_model)
+        if self.personal is None and not has_state:
             return
-        checkpoint = self.files.load_newest_own()
-        if self.personal is not None:
-            self.personal.restore(checkpoint)
-        if checkpoint is not None and self._trainer.has_user_state:
-            self._trainer.load_after_restart(_copy_trainer_state(checkpoint[1]["local"]))
+        own = self.files.load_newest_own()
+        if self.personal is not None and self._exchange.me.generation > 0:
+            self.personal.restore(own)
+        if has_state and (checkpoint := own or self.files.furthest()) is not None:
+            self._load_shared_model_state(checkpoint[1])
+            trainer.load_after_restart(_copy_trainer_state(checkpoint[1]["local"]), own=own is not None)
+
+    def _load_shared_model_state(self, state: dict[str, Any]) -> None:
+        """Restore what any worker's checkpoint can supply: extra state, counters and layers unfrozen later."""
+        if "model" in state:
+            exchange = self._exchange
+            load_unexchanged_state(
+                self._trainer.bare_model, state["model"], exchange.job.checks, exchange.flat.local_ids()
+            )
 
     def _recover_own_step(self, checkpoint: Checkpoint, step_scale: float) -> int | None:
         """Return the step count of a worker that has loaded a peer's checkpoint, or None to resume at the global step.
@@ -266,13 +285,12 @@ class WorkerCheckpoints:
         trainer_state = _copy_trainer_state(state["local"])
         if not exchange.traits.takes_state_of(metadata.worker):
             trainer.load_data_position(trainer_state)
-            if "model" in state:
-                load_unfrozen_parameters(trainer.bare_model, exchange.flat, state["model"])
+            self._load_shared_model_state(state)
             if self.has_same_method(checkpoint) and (server_state := _server_state(state)):
                 exchange.load_state_dict(self._map_vectors(exchange.flat.part, server_state, metadata.dimension))
             return
         if "model" in state:
-            load_unexchanged_state(trainer.bare_model, state["model"])
+            load_unexchanged_state(trainer.bare_model, state["model"], exchange.job.checks)
         else:  # old checkpoint format
             trainer.bare_model.load_state_dict(trainer_state["counters"], strict=False)
         saved_by_this_worker = metadata.worker == exchange.me.rank

@@ -108,8 +108,8 @@ class TrainingState(ABC):
     def load_data_position(self, state: dict[str, Any]) -> None:
         """Let a new worker continue at the batch index in a peer's `state_dict`."""
 
-    def load_after_restart(self, state: dict[str, Any]) -> None:  # noqa: B027
-        """Restore this worker's last `state_dict`, while the weights come from the running job."""
+    def load_after_restart(self, state: dict[str, Any], own: bool) -> None:  # noqa: B027
+        """Restore this worker's last `state_dict`, or else a peer's, while the weights come from the running job."""
 
     def _process_state(self) -> dict[str, Any]:
         """Return the state that differs between a worker's processes."""

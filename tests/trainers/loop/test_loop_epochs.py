@@ -67,8 +67,8 @@ def test_a_job_resumes_at_the_same_epoch_with_more_workers(capfd):
 
 @pytest.mark.parametrize("declares", [True, False])
 def test_a_loop_declares_how_many_batches_a_step_draws(declares, capfd):
-    train_script("in_epochs", "train.epochs=2", accumulate=2, declares=declares)
-    assert summary("run")["steps"] == (12 if declares else 22)
+    train_script("in_epochs", "train.epochs=2", accumulate=2, declares=declares, code=0 if declares else 2)
+    assert not declares or summary("run")["steps"] == 12
     assert ("batches_per_step=2" in capfd.readouterr().err) != declares
 
 

@@ -26,6 +26,8 @@ MISTAKES = {
     "argparse": (ALONE, "remove parse_args()"),
     "scalar": (ALONE, "evaluate: got float, expected a dict"),
     "vector": (ALONE, "got the shape [8, 3] for 'loss'"),
+    "local_ema": (PERSYN, "evaluate uses state['ema']"),
+    "bfloat16": (ALONE, "add low_precision_weights to run.allow"),
     "same_data": ([], "got identical gradients from the workers"),
     "same_data-gosgd": (GOSGD, "got identical gradients from the workers"),
     "break": ([], "remove the `break`"),
@@ -55,8 +57,8 @@ def test_a_mistake_ends_the_job_with_its_fix(case, capfd):
 @pytest.mark.parametrize(
     ("mistake", "settings", "warning"),
     [
-        ("local_ema", PERSYN, "evaluate uses state['ema']"),
-        ("own_scheduler", ALONE, "a scheduler that is not attached"),
+        ("local_teacher", PERSYN, None),
+        ("own_scheduler", ALONE, None),
         ("collective_on_all", [], "sent bytes and simulated time do not count"),
         ("unused", ["exchange.find_unused_parameters=true"], None),
     ],

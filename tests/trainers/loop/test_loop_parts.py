@@ -85,6 +85,70 @@ def test_counting_the_epoch_of_a_batch_sampler_leaves_its_order():
     assert take(iterator, 1) == next(iter(Buckets()))
 
 
+class Shuffling:
+    """Covers the data set in an order from the global RNG, or from one of its own."""
+
+    def __init__(self, rng):
+        self.rng = rng
+
+    def __len__(self):
+        return 38
+
+    def __iter__(self):
+        return iter(self.rng.sample(range(38), 38))
+
+
+class Subclass(DataLoader):
+    pass
+
+
+WHOLE_SET_LOADERS = {
+    "global_rng": lambda: DataLoader(range(38), 4, sampler=Shuffling(random)),
+    "own_rng": lambda: DataLoader(range(38), 4, sampler=Shuffling(random.Random(0))),
+    "subclass": lambda: Subclass(range(38), 4, shuffle=True),
+}
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.parametrize("kind", WHOLE_SET_LOADERS)
+def test_workers_divide_a_sampler_of_the_whole_set_also_across_a_resume(kind, workers):
+    def open_batches(rank):
+        spec = SamplerSpec(rank, workers, 0, sampling="once")
+        return LoopBatches(WHOLE_SET_LOADERS[kind](), BatchOptions(), spec, 0, CPU, Shard())
+
+    iterators = [open_batches(rank) for rank in range(workers)]
+    steps = {2: 5, 3: 4}[workers]
+    assert iterators[0].steps_per_epoch == steps
+    epochs = [[sample for one in iterators for sample in take(one, steps)] for _ in range(3)]
+    for samples in epochs:
+        assert set(samples) == set(range(38))
+        assert len(samples) == 38 + 4 * (workers * steps - 10)  # the first batches pad the last step
+    assert len(set(map(tuple, epochs))) == 3
+
+    take(iterators[1], 2)
+    resumed = open_batches(1)
+    resumed.stream.load_state_dict(iterators[1].stream.state_dict())
+    resumed.position.load_state_dict(iterators[1].position.state_dict())
+    assert take(resumed, 8) == take(iterators[1], 8)
+
+
+def test_a_stream_that_splits_itself_resumes_only_with_as_many_processes():
+    def open_batches(workers, batch_size):
+        options = BatchOptions(batch_size=batch_size, shard=False)
+        return LoopBatches(Stream(), options, SamplerSpec(0, workers, 0), 0, CPU, Shard())
+
+    def resume(workers, batch_size):
+        resumed = open_batches(workers, batch_size)
+        resumed.stream.load_state_dict(stopped.stream.state_dict())
+        resumed.position.load_state_dict(stopped.position.state_dict())
+        return take(resumed, 1)
+
+    take(stopped := open_batches(workers=2, batch_size=4), 2)
+    assert resume(workers=2, batch_size=2) == [8, 9]
+    with pytest.raises(UserError, match="another number of processes"):
+        resume(workers=3, batch_size=4)
+
+
 def test_workers_split_a_stream():
     assert take(batches(Stream(), rank=1, batch_size=2), 2) == [1, 3, 5, 7]
 

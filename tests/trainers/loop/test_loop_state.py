@@ -37,16 +37,18 @@ def test_a_stream_that_cannot_continue_stops_the_job_unless_that_is_allowed(capf
     assert len(train_script("streaming", *arguments, "run.allow=stream_position", **options)[0]) == 14
 
 
-@pytest.mark.parametrize("kind", ["delegating", "delegating_in_state"])
+@pytest.mark.parametrize("kind", ["delegating", "delegating_in_state", "delegating_own"])
 def test_a_scheduler_that_delegates_is_resumed(kind):
     (lines,) = resumed("scheduled", "run.workers=1", kind=kind)
     assert [line["lr"] for line in lines] == [0.1] * 5 + [0.05] * 4 + [0.025] * 5
 
 
-def test_a_restarted_worker_gets_the_state_of_its_last_checkpoint():
+@pytest.mark.parametrize("loses_checkpoint", [False, True])
+def test_a_restarted_worker_gets_the_state_of_its_last_checkpoint_or_of_a_peer(loses_checkpoint):
     settings = "exchange.method=gosgd", "train.steps=1000000", "run.checkpoint_every=5"
-    lines = [line for line in train_script("restarting", *settings)[1] if line["has_restarted"]]
-    assert lines[0]["seen"] > 0
+    records = train_script("restarting", *settings, loses_checkpoint=loses_checkpoint)
+    lines = [line for line in records[1] if line["has_restarted"]]
+    assert lines[0]["calls"] == lines[0]["seen"] > 0
     assert {line["lr"] for line in lines} == {0.05}
 
 

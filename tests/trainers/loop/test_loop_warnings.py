@@ -1,4 +1,4 @@
-"""A likely mistake with schedules or batches logs a warning that suggests a fix, and a correct loop logs none."""
+"""A likely mistake with schedules or batches stops the job with its fix, and a correct loop logs no warning."""
 
 from pathlib import Path
 
@@ -9,22 +9,41 @@ pytestmark = pytest.mark.slow
 PERSYN, GOSGD = ["exchange={method: persyn, tau: 2}", "run.eval_every=4"], ["exchange.method=gosgd", SIMULATED]
 ALONE, REPLICATED = ["run.workers=1"], ["train.replicate=2"]
 CASES = {
-    "evaluate_in_state": ("scheduled", PERSYN, "learning rates differ at step"),
-    "main_in_state": ("scheduled", GOSGD, "learning rates differ at step"),
-    "per_epoch": ("scheduled", ALONE, "as epoch_schedulers="),
-    "cosine_per_epoch": ("scheduled", ALONE, "as epoch_schedulers="),
+    "evaluate_in_state": ("scheduled", PERSYN, "different_learning_rates"),
+    "main_in_state": ("scheduled", GOSGD, "different_learning_rates"),
+    "delegating_own": ("scheduled", ["exchange.method=gosgd", "simulate.step_time=[1, 3]"], "different_learning_rates"),
+    "per_epoch": ("scheduled", ALONE, "collapsed_learning_rate"),
+    "cosine_per_epoch": ("scheduled", ALONE, "collapsed_learning_rate"),
+    "inverse_time": ("scheduled", [*ALONE, "train.steps=1500"], None),
     "restarts": ("scheduled", [*GOSGD, "train.steps=300"], None),
     "divided": ("own_data", REPLICATED, None),
     "global_rng": ("own_data", [], None),
 }
 
 
+@pytest.mark.in_ci("*_in_state", "*per_epoch", "restarts", "divided", "global_rng")
 @pytest.mark.parametrize("kind", CASES)
-def test_a_loop_gets_a_warning_if_and_only_if_it_needs_one(kind, capfd):
-    function, settings, warning = CASES[kind]
-    train_script(function, *settings, kind=kind)
+def test_a_loop_is_stopped_if_and_only_if_its_learning_rates_are_wrong(kind, capfd):
+    function, settings, check = CASES[kind]
+    train_script(function, *settings, kind=kind, code=2 if check else 0)
     error = capfd.readouterr().err
-    assert (error.count("warning"), (warning or "") in error) == (warning is not None, True), error
+    assert "warning" not in error
+    assert check is None or f"add {check} to run.allow" in error
+
+
+def test_a_resume_does_not_hide_a_collapsed_schedule():
+    records = train_script("scheduled", *ALONE, kind="per_epoch", code=2)
+    assert train_script("scheduled", *ALONE, "--resume", "auto", kind="per_epoch", code=2) == records
+
+
+def test_a_stopped_job_continues_with_the_right_rates_once_its_scheduler_is_attached():
+    settings = "exchange.method=gosgd", "simulate.step_time=[1, 3]", "train.steps=30", "--resume", "auto"
+    stopped = train_script("scheduled", *settings, kind="delegating_own", code=2)
+    for before, lines in zip(stopped, train_script("scheduled", *settings, kind="delegating"), strict=True):
+        assert len(lines) > len(before)
+        assert all(
+            line["lr"] == 0.1 / 2 ** ((line["step"] >= 5) + (line["step"] >= 9)) for line in lines[len(before) :]
+        )
 
 
 @pytest.mark.parametrize(
@@ -41,23 +60,7 @@ def test_a_loop_that_would_train_on_the_wrong_samples_is_stopped(kind, settings,
     assert message in capfd.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("kind", "warning"),
-    [
-        ("undivided", "own DataLoader is not restored"),
-        ("early_batch", "drawn before worker.steps()"),
-        ("global_rng", ""),
-    ],
-)
-def test_a_resume_says_if_it_cannot_restore_the_position_in_the_data(kind, warning, capfd):
-    for count in 0, bool(warning):
-        train_script("own_data", *ALONE, "--resume", "auto", kind=kind, stop_at=5)
-        error = capfd.readouterr().err
-        assert error.count("warning") == count, error
-    assert warning in error
-
-
 def test_a_loop_configures_logging_without_hiding_our_warnings(capfd):
     train_script("with_logging", *ALONE)
     assert Path("run/log.txt").read_text() == "ready\n"
-    assert "as epoch_schedulers=" in capfd.readouterr().err
+    assert "a warning of ours" in capfd.readouterr().err

@@ -45,12 +45,12 @@ from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec, make_rng
 from gosgd.trainers.data.sampling.samples import as_batch
+from gosgd.trainers.data.sampling.split_sampler import SplitSampler, iterate_with_own_rng
 from gosgd.trainers.data.summary_line import name_list
-from gosgd.trainers.torch_settings.rng_state import preserve_rng_state, seed_cpu, snapshot_rng
+from gosgd.trainers.torch_settings.rng_state import preserve_rng_state, seed_cpu
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-_CPU = torch.device("cpu")
 _Read = Callable[[DataLoader[Any]], Iterator[Batch]]
 
 
@@ -165,7 +165,7 @@ class LoaderData(Data):
             loader, self.batch_size, reader, self._should_shard, self._pins_memory(), iter, position, convert
         )
         batches.loader_position = position
-        if reader.is_distributed and self._should_shard and draws_whole_set(loader):
+        if reader.is_distributed and self._should_shard and not batches.splits_data and draws_whole_set(loader):
             batches.job_epoch = batches.steps_per_epoch / reader.world_size
         return batches
 
@@ -226,6 +226,25 @@ def draws_whole_set(loader: Any) -> bool:
     return sum(sizes) + max(sizes) > len(loader.dataset)
 
 
+def _samplers(loader: DataLoader[Any]) -> list[Any]:
+    return [loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None)]
+
+
+def _can_split(loader: Any) -> bool:
+    """Return whether a sampler yields each sample once, and has no state that a `SplitSampler` would hide."""
+    if any(getattr(one, "replacement", False) or hasattr(one, "state_dict") for one in _samplers(loader)):
+        return False
+    sampler = sampler_of(loader)
+    return draws_whole_set(loader) and not (isinstance(sampler, Sized) and len(sampler) > len(loader.dataset))
+
+
+def _split_loader(loader: DataLoader[Any], count: int) -> tuple[DataLoader[Any], SplitSampler]:
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    part, sampler = copy.copy(loader), SplitSampler(getattr(loader, name), count)
+    vars(part)[name] = sampler
+    return part, sampler
+
+
 def padded_loader(loader: DataLoader[Any]) -> DataLoader[Any]:
     """Return a loader of the same stream whose last batch is filled by repeating its samples."""
     size: int = loader.batch_sampler.batch_size  # type: ignore[union-attr]
@@ -260,16 +279,22 @@ def loader_batches(
             " epochs (set data.shard=false if it already shards itself by rank)",
             *(type(source.dataset).__name__, world_size, world_size),
         )
-    if reader.sampling == "once":
+    splits_sampler = reader.sampling == "once" and shard[1] > 1 and _can_split(source)
+    if splits_sampler:
+        epoch_steps = _padded_length(_split_loader(source, shard[1])[0], reader.batches_per_step)
+    elif reader.sampling == "once":
         epoch_steps = _padded_length(copy_loader(source, (0, shard[1])), reader.batches_per_step)
     else:  # the length of the last, smallest shard, so that all workers have the same epoch length
         epoch_steps = _num_batches(copy_loader(source, (shard[1] - 1, shard[1])))
-    passes = _Passes(source, pin_memory, read, shard, saved, epoch_steps if reader.sampling == "once" else None)
+    length = epoch_steps if reader.sampling == "once" else None
+    passes = _Passes(source, pin_memory, read, shard, saved, length, splits_sampler)
 
     def start(reader: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
         return ((at, convert(batch)) for at, batch in passes.batches(reader, epoch, position))
 
-    return Batches(start, reader, epoch_steps, batch_size, shard[1])
+    batches = Batches(start, reader, epoch_steps, batch_size, shard[1])
+    batches.splits_data = splits_sampler
+    return batches
 
 
 def _padded_length(loader: DataLoader[Any], batches_per_step: int) -> int | None:
@@ -289,6 +314,7 @@ class _Passes:
 
     Attributes:
         length: a pass that falls short of it by at most one step repeats a batch, so that it ends with the epoch.
+        splits_sampler: whether each reader takes only its share of the sampler's batches.
     """
 
     source: DataLoader[Any]
@@ -297,16 +323,21 @@ class _Passes:
     shard: tuple[int, int]
     saved: LoaderPosition
     length: int | None
+    splits_sampler: bool
 
     def batches(self, reader: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
         index, num_shards = self.shard
-        is_stream, loader = isinstance(self.source.dataset, IterableDataset), None
+        is_stream = isinstance(self.source.dataset, IterableDataset)
         is_split = is_stream and num_shards > 1
         has_own_rng = is_stream and reader.sampling == "once"
         first_digest = torch.tensor(-1, device="cpu").share_memory_() if is_split else None  # type: ignore[no-untyped-call]
+        loader = whole = copy_loader(self.source, pin_memory=self.pin_memory)
+        _skip_passes(whole, epoch)
+        if self.splits_sampler:
+            loader, sampler = _split_loader(whole, num_shards)
         while True:
             # Switch to the next shard every epoch, so that the data of a fast worker is not oversampled.
-            if loader is None or is_split:
+            if is_split:
                 loader = copy_loader(
                     self.source, ((index + epoch) % num_shards, num_shards), pin_memory=self.pin_memory
                 )
@@ -314,6 +345,10 @@ class _Passes:
             key = (0, 0) if is_split and has_own_rng else (reader.rank, reader.incarnation)
             seed = int(make_rng(reader.seed, *key, epoch).integers(2**63))
             _reseed_loader(loader, seed, epoch)
+            if self.splits_sampler:  # only the order is shared, and not the seeds of the DataLoader workers
+                sampler.index = (index + epoch) % num_shards
+                sampler.seed = int(make_rng(reader.seed, 0, 0, epoch, 0).integers(2**63))
+                _reseed_loader(whole, sampler.seed, epoch)
             if isinstance(loader.dataset, ShardedIterableDataset):
                 loader.dataset.first_digest = first_digest
             read = partial(_read_with_own_rng, self.read, seed) if has_own_rng else self.read
@@ -351,19 +386,21 @@ class _Passes:
 
 
 def _read_with_own_rng(read: _Read, seed: int, loader: DataLoader[Any]) -> Iterator[Any]:
-    """Read a pass with its own state of the global RNGs, so that its order does not depend on the training."""
-    with preserve_rng_state():
-        seed_cpu(seed)
-        batches = read(loader)
-        restore_own_rng = snapshot_rng(_CPU)
-    while True:
+    return iterate_with_own_rng(partial(read, loader), seed)
+
+
+def _skip_passes(loader: DataLoader[Any], passes: int) -> None:
+    """Advance a sampler whose order depends on its earlier passes, as with a random generator of its own."""
+    if any(hasattr(one, name) for one in _samplers(loader) for name in ("set_epoch", "generator", "state_dict")):
+        return
+    previous = None
+    for _ in range(0 if isinstance(loader.dataset, IterableDataset) else passes):
         with preserve_rng_state():
-            restore_own_rng()
-            batch = list(islice(batches, 1))
-            restore_own_rng = snapshot_rng(_CPU)
-        if not batch:
+            seed_cpu(0)
+            order = repr(list(loader.sampler if loader.batch_sampler is None else loader.batch_sampler))
+        if order == previous:
             return
-        yield batch[0]
+        previous = order
 
 
 def copy_loader(
@@ -402,12 +439,11 @@ def _reseed_loader(loader: DataLoader[Any], seed: int, epoch: int) -> None:
     """Seed all of a loader's generators, and call `set_epoch` on its samplers and dataset where available."""
     generator = torch.Generator().manual_seed(seed)
     loader.generator = generator
-    samplers: list[Any] = [loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None)]
-    for component in samplers:
+    for component in _samplers(loader):
         if hasattr(component, "generator"):
             component.generator = generator
     dataset: Any = loader.dataset.dataset if isinstance(loader.dataset, ShardedIterableDataset) else loader.dataset
-    for component in (*samplers, dataset):
+    for component in (*_samplers(loader), dataset):
         if hasattr(component, "set_epoch"):
             component.set_epoch(epoch)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
@@ -15,7 +14,6 @@ from gosgd.trainers.data.sampling.stream_checks import begins_with, digest, has_
 from gosgd.trainers.torch_settings.rng_state import get_rng_states, preserve_rng_state, set_rng_states
 from gosgd.utils.checks import Checks
 
-_log = logging.getLogger("gosgd")
 _CPU = torch.device("cpu")
 
 
@@ -26,7 +24,8 @@ class LoaderPosition:
     A stream is also replayed if its `state_dict` is incomplete, as that of a shuffled Hugging Face data set is.
 
     Args:
-        reader: identifies the process and its share of the data. A state that another reader saved does not apply.
+        reader: the process's rank, the numbers that determine its share of the data, and its batch size. A state that
+            another reader saved does not apply.
         has_shared_order: whether all readers split the same sequence, in which any of them can find its position.
 
     Attributes:
@@ -73,14 +72,22 @@ class LoaderPosition:
         has_stateful_stream = isinstance(loader.dataset, StatefulShardedDataset) and not loader.num_workers
         self._stateful = loader if hasattr(loader, "state_dict") else loader.dataset if has_stateful_stream else None
         self._pass = {"reader": self._reader, "rng": get_rng_states(_CPU), "digest": None}
-        if saved and (saved["reader"] != self._reader or ("state" in saved and self._stateful is None)):
-            if (self._is_stream or "state" in saved) and not self._has_shared_order:
-                _log.warning(
-                    "the position in %s was saved by another process, or with another loader, batch size or number of"
-                    " workers, so samples of this epoch may be repeated or skipped",
-                    self._name,
+        if saved and saved["reader"] != self._reader:
+            if (
+                self._is_stream
+                and position
+                and not self._has_shared_order
+                and saved["reader"][1:-1] != self._reader[1:-1]
+            ):
+                self.checks.fail(
+                    "stream_position",
+                    f"got another number of processes than before the resume, expected the same, because {self._name}"
+                    " splits itself among them, and samples would be repeated or skipped; restore the number, or let"
+                    " gosgd split the stream",
                 )
             saved = {}
+        if self._stateful is None:
+            saved = {key: value for key, value in saved.items() if key != "state"}
         if not saved:
             return self._with_digests(read(loader)), 0
         has_stream_state = isinstance(loader.dataset, StatefulShardedDataset)
