@@ -56,8 +56,7 @@ def run(tmp_path):
 def test_workers_with_unequal_shards_take_equal_step_counts(source, run, setting):
     assert [steps for steps, _ in train(source, run.path, 2, setting)] == [3 * 80 / (2 * 4)] * 2
     assert run.stored_summary()["epochs"] == 3
-    warnings = [text for _, text in run.notices()]
-    assert ["epochs of 2 to 18 batches" in text for text in warnings] == ([] if setting == OWN else [True])
+    assert not run.notices()
 
 
 @pytest.mark.slow

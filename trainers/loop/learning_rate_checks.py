@@ -100,7 +100,7 @@ class CollapseWatch:
 
     def __init__(self, schedulers: Sequence[LRScheduler], total_steps: int, checks: Checks) -> None:
         self._optimizers = [one.optimizer for one in schedulers if not isinstance(one, CyclicLR)]
-        self._rises_after_end = any(isinstance(one, CosineAnnealingLR) for one in schedulers)
+        self._is_cosine = any(isinstance(one, CosineAnnealingLR) for one in schedulers)
         self._total_steps, self._checks = total_steps, checks
         self._peak = self._rate = 0.0
         self._low_steps = 0
@@ -116,7 +116,8 @@ class CollapseWatch:
         is_low = any(rate < fraction * self._peak and began < part for fraction, part in _COLLAPSES)
         decays_slowly = rate < previous and 2 * rate * position >= self._peak  # as 1 / t does, whose sum has no limit
         self._low_steps = self._low_steps + 1 if is_low and not decays_slowly else 0
-        has_ended = is_low and self._rises_after_end and rate < 1e-12 * self._peak
+        # A cosine schedule rises again after its end. A few such cycles are a schedule in their own right.
+        has_ended = self._is_cosine and rate < 1e-12 * self._peak and 4 * position < self._total_steps
         if has_ended or self._low_steps > max(3, _COLLAPSED_SHARE_OF_RUN * self._total_steps):
             self._optimizers = []
             self._checks.fail(
