@@ -91,6 +91,7 @@ class WorkerAssembly:
 
     def _prepare_exchange(self, run: RunConfig, exchange: gossip.Exchange) -> None:
         directory, job = self._directory, exchange.job
+        exchange.defer_start()  # until the checkpoint is restored
         snapshots.replace_fingerprint(directory.snapshots, exchange.flat.earlier_fingerprint, exchange.flat.fingerprint)
         if not exchange.store_center_in(directory.snapshots) and job.rank == 0:
             backup_folder = directory.checkpoints / f"server-before-job-{directory.job_number()}"

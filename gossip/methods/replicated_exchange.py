@@ -84,6 +84,7 @@ class ReplicatedExchange(Replication):
 
         if not self._has_stepped:
             self._has_stepped = self._started = True  # the exchange starts by itself if it has not yet
+            self._start_hook.remove()
             self._lr_scaling.end_search()
             self._check_gradients()
         self.average_buffers()

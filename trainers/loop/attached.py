@@ -51,6 +51,7 @@ _log = logging.getLogger("gosgd")
 _AVERAGES_PASSES_SINCE = 13
 """The first version of the run directory whose loops regularize more than the last forward pass."""
 _CHECKS_PRECISION_SINCE = 14
+"""The first version of the run directory whose loops stop for 16-bit weights."""
 _LOADING_ADVICE = "raise loader_workers of worker.batches, or num_workers of its DataLoader"
 
 
@@ -154,10 +155,8 @@ class AttachedLoop:
     # ---- setup
 
     def _adapt_assembly(self) -> None:
-        """Prepare the exchange for user code, which may run forward passes early and call its own collectives."""
+        """Prepare the exchange for user code, which may call its own collectives."""
         exchange, workers = self.exchange, self._context.job.workers
-        if exchange is not None:
-            exchange.defer_start()
         for optimizer in self._optimizers.all:
             self._assembly.overlap(optimizer)
         if self._replication is not None and isinstance(self.state, ReplicatedLoopState):

@@ -12,6 +12,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, CyclicLR, LRScheduler
 
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.gathering import share_with_neighbors
+from gosgd.trainers.loop.own_schedulers import with_inner_schedulers
 from gosgd.utils.checks import Checks
 
 _COMPARED_POSITIONS = 32
@@ -95,12 +96,14 @@ class CollapseWatch:
     """Notices a schedule that counts epochs but is advanced in every step, and so ends in the first half of the run.
 
     Args:
-        schedulers: those that advance in every step, and the ones to which they delegate.
+        schedulers: those that advance in every step.
     """
 
     def __init__(self, schedulers: Sequence[LRScheduler], total_steps: int, checks: Checks) -> None:
         self._optimizers = [one.optimizer for one in schedulers if not isinstance(one, CyclicLR)]
-        self._is_cosine = any(isinstance(one, CosineAnnealingLR) for one in schedulers)
+        self._is_cosine = any(
+            isinstance(inner, CosineAnnealingLR) for one in schedulers for inner in with_inner_schedulers(one)
+        )
         self._total_steps, self._checks = total_steps, checks
         self._peak = self._rate = 0.0
         self._low_steps = 0
