@@ -1,4 +1,4 @@
-"""A comparison that release 0.12.0 has stored can be reported, repeated without training, and launched."""
+"""A stored comparison can be reported, repeated without training, and launched."""
 
 import shutil
 from pathlib import Path
@@ -9,11 +9,11 @@ from support.commands import main
 from support.stored_runs import STORED, contents, copy_of, json_of
 
 
-@pytest.fixture
-def folder(tmp_path, monkeypatch):
+@pytest.fixture(params=["sweep_3_comparison", "verdict_2"])
+def folder(tmp_path, monkeypatch, request):
     monkeypatch.chdir(tmp_path)
     shutil.copy(STORED / "comparison.yaml", tmp_path)
-    return copy_of("sweep_3_comparison/comparison").rename("comparison")
+    return copy_of(f"{request.param}/comparison").rename("comparison")
 
 
 @pytest.mark.slow
@@ -40,3 +40,11 @@ def test_the_best_job_can_be_launched(folder):
     launch = ["launch", "slurm", str(folder / "best.yaml"), "run.dir=cluster", "--nodes", "2", "--gpus-per-node", "1"]
     assert main(launch) == 0
     assert Path("cluster/slurm.sh").is_file()
+
+
+@pytest.mark.slow
+def test_a_verdict_of_a_later_release_is_neither_read_nor_overwritten(folder, capfd):
+    (folder / "verdict.json").write_text('{"format_version": 17}')
+    assert main(COMMANDS["comparison"]) == main(["report", str(folder)]) == 2
+    assert capfd.readouterr().err.count("got verdict format version 17, expected at most 2") == 2
+    assert json_of(folder / "verdict.json") == {"format_version": 17}
