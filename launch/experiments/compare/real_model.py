@@ -27,14 +27,13 @@ from gosgd.configs.secret_store import write_config
 from gosgd.configs.user_components import import_object
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.options import count_shapes
-from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.experiments.explain.planned_model import plan_model
 from gosgd.launch.experiments.sweep.evaluations import steps_from_epochs
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl, restore_python_path
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
-from gosgd.trainers.config import RunConfig, get_method_options
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.worker import Worker
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_object
@@ -78,8 +77,11 @@ class _StayOnMetaDevice(TorchFunctionMode):
 
 
 def _move_to_meta_device(module: nn.Module, name: str, parameter: nn.Parameter | None) -> nn.Parameter | None:
-    """Replace a parameter before it is initialized. With `torch.device("meta")`, the data would be lost as well."""
-    if parameter is None or parameter.is_meta:
+    """Replace a new parameter before it is initialized. With `torch.device("meta")`, the data would be lost as well.
+
+    Loaded weights stay, because they are mapped from their file, and `from_pretrained` rejects the meta device.
+    """
+    if parameter is None or parameter.is_meta or getattr(module, name, None) is not None:
         return None
     return nn.Parameter(torch.empty_like(parameter, device="meta"), parameter.requires_grad)
 
@@ -125,16 +127,22 @@ def _build(job: LoadedConfig[RunConfig], folder: Path) -> tuple[nn.Module, int |
     return planned.module, run.train.steps or steps_from_epochs(job)
 
 
+def _measure(model: nn.Module, steps: int | None) -> RealModel:
+    """Count what workers exchange: the trained parameters, in their widest dtype, and the persistent statistics."""
+    trained = [one for one in model.parameters() if one.requires_grad]
+    persistent = {id(one) for one in model.state_dict(keep_vars=True).values()}
+    buffers = [one for one in model.buffers() if one.is_floating_point() and id(one) in persistent]
+    nbytes = sum(one.numel() for one in (*trained, *buffers)) * max(one.itemsize for one in trained)
+    return RealModel(nbytes, count_shapes(trained), steps or None)
+
+
 def main(arguments: Sequence[str]) -> NoReturn:
     job_file, answer_file = map(Path, arguments)
     restore_python_path()
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     answer: dict[str, Any]
     try:
-        job = read_run_config(str(job_file), [])
-        model, steps = _build(job, job_file.parent)
-        flat = FlatParameters(model.to("meta"), get_method_options(job.config).local_patterns())
-        answer = RealModel(flat.vector.nbytes, count_shapes(flat.parameters), steps or None)._asdict()
+        answer = _measure(*_build(read_run_config(str(job_file), []), job_file.parent))._asdict()
     except Exception as error:
         answer = {"error": mask_remembered(one_line(describe_error(error)))}
     answer_file.write_text(json.dumps(answer))

@@ -8,8 +8,13 @@ from pathlib import Path
 import pytest
 import yaml
 from support.commands import main as forked
+from support.optional_software import need_package
 
+from gosgd.configs.loader import load
 from gosgd.launch.cli.main import main
+from gosgd.launch.experiments.compare.real_model import build_real_model
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.trainers.config import RunConfig
 
 LOOP = """
 import torch
@@ -32,6 +37,15 @@ def main(worker, width=40_000, lr=0.003, held_out="test", runs_model=False):
         optimizer.zero_grad()
         loss(model, *next(batches)).backward()
         optimizer.step()
+"""
+PRETRAINED = """
+import torch, transformers
+
+def main(worker, width, lr):
+    worker.batches(torch.zeros(100, 8), batch_size=4)
+    model = transformers.AutoModelForCausalLM.from_pretrained("pretrained").to(worker.device)
+    model.transformer.wpe.requires_grad_(False)
+    worker.attach(model, torch.optim.AdamW(model.parameters(), lr))
 """
 LOOP_JOB = """
 name: job
@@ -98,6 +112,21 @@ def test_a_model_that_cannot_be_built_needs_its_size(capfd):
     verdict, best = compare(*words, "--model-size=6GB", *shrink[:2], "train.steps=100", shrink[3])
     assert "is timed as 6 GB" in " ".join(verdict["text"]) and verdict["text"][-1].startswith("To train it")
     assert (best["loop"]["width"], best["run"]["workers"], best["run"]["nodes"]) == (40_000, 1, 1)
+
+
+@pytest.mark.slow
+def test_a_loop_that_loads_a_pretrained_model_is_timed_by_its_tied_and_trainable_weights():
+    need_package("transformers")
+    import transformers
+
+    config = transformers.GPT2Config(n_embd=64, n_layer=3, n_head=2, vocab_size=500, n_positions=32)
+    model = transformers.GPT2LMHeadModel(config)
+    model.save_pretrained("pretrained")
+    Path("wide.py").write_text(PRETRAINED)
+    with ForkServer() as fork_server:
+        real = build_real_model(load("loop.yaml", ["exchange={method: none}"], RunConfig).config, fork_server)
+    assert real.nbytes == 4 * (model.num_parameters() - 32 * 64)
+    assert (real.shapes["500x64"], real.shapes["64x256"], real.steps) == (1, 3, 500 * 100 // 4)
 
 
 @pytest.mark.slow
