@@ -132,7 +132,7 @@ class Planner:
     def _applies(self, row: Row) -> bool:
         return {
             DDP_ACCUMULATION: row.batches > self._gpus,
-            LATE_POWERSGD: row.powersgd.get("start_step", 0) > _FIRST_COMPRESSED_STEP,
+            LATE_POWERSGD: self.cluster.has_slow_link and row.powersgd.get("start_step", 0) > _FIRST_COMPRESSED_STEP,
             ONE_NODE: self.cluster.hosts > 1 and self.cluster.gpus > 1,
         }.get(row.method, True)
 
@@ -367,7 +367,8 @@ def _most_that_fits(rows: Iterable[Row]) -> Row:
     candidates = iter(rows)
     first = best = next(candidates)
     for row in candidates:
-        if _KEPT_STEPS * row.step_s > first.step_s and row.steps < row.max_steps:
+        is_much_slower = _KEPT_STEPS * row.step_s > first.step_s or row.steps == 1  # a single step may not fit at all
+        if is_much_slower and row.steps < row.max_steps:
             break
         best = row
     return best

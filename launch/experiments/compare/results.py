@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from gosgd.launch.experiments.compare.rows import Row
+from gosgd.launch.experiments.compare.rows import BASELINES, Row
 from gosgd.launch.experiments.compare.study import Outcome
 from gosgd.launch.experiments.report.run_reader import SIMULATED_TIME_KEY
 from gosgd.launch.experiments.sweep.tuning import Metric
@@ -66,7 +66,8 @@ def find_winner(results: Sequence[Result], initial_score: float | None) -> tuple
     tied = [
         one for one in ranked if one.cost - top.cost <= max(noise(one) + noise(top), _NEGLIGIBLE_PROGRESS * progress)
     ]
-    winner = next((result for result in tied if result.row.is_baseline), top)
+    simplest = (result for method in BASELINES for result in tied if result.row.method == method)
+    winner = next(simplest, next((result for result in tied if result.row.is_baseline), top))
     return winner, [result for result in tied if result is not winner]
 
 

@@ -21,7 +21,8 @@ WITH_ACCUMULATION = {f"{name} (accumulation)": name for name in (ONE_GPU, ONE_NO
 """The rows that spend a longer budget on a larger batch, and those that spend it on more steps."""
 THIS_JOB = "this job"
 """How `--methods` selects the job's own `exchange`. Its row is named after the method."""
-BASELINES = (DDP, DDP_BF16, DDP_ACCUMULATION, POWERSGD, LATE_POWERSGD, ONE_NODE, ONE_GPU)
+BASELINES = (DDP, DDP_BF16, ONE_GPU, ONE_NODE, DDP_ACCUMULATION, POWERSGD, LATE_POWERSGD)
+"""The simplest come first, and win a tie."""
 DEFAULT_ROWS = (GOSGD, ASYNC_DILOCO, PERSYN, NO_COMMUNICATION, *BASELINES)
 """The rows that take longest to train come first, so that the others fill the gaps."""
 METHOD_NAMES = {

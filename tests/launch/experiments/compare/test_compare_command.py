@@ -193,8 +193,9 @@ def test_a_run_that_two_baselines_share_counts_for_both():
 
 @pytest.mark.slow
 def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
-    verdict, out, _ = compare(FAST, REAL, "loop.noise=10", "loop.lr=2", "--methods=DDP,PerSyn,one worker")
+    verdict, out, _ = compare(FAST, REAL, "loop.noise=10", "loop.lr=2", "--methods=PowerSGD,DDP,PerSyn,one worker")
     assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("DDP", None, [])
+    assert verdict["ties"][0] == "DDP (PowerSGD)", "its rank is so high that it compresses nothing"
     assert "so use DDP." in out and "control" not in out
     best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
     assert "simulate" not in best and not {"eval_every", "log_every"} & best["run"].keys()

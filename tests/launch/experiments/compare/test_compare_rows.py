@@ -11,8 +11,7 @@ from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.trainers.config import RunConfig
 
 LOCAL = ["GoSGD", "Async DiLoCo", "PerSyn", "No communication"]
-DDP = ["DDP", "DDP (bfloat16)", "DDP (accumulation)", "DDP (PowerSGD)", "DDP (PowerSGD after warm-up)"]
-ROWS = [*LOCAL, *DDP, "One GPU"]
+ROWS = [*LOCAL, "DDP", "DDP (bfloat16)", "One GPU", "DDP (accumulation)", POWERSGD, LATE_POWERSGD]
 NODES = {"run.workers": 2, "train.replicate": 4, "data.batch_size": 16, "simulate.workers_per_node": 1}
 
 
@@ -82,7 +81,8 @@ def test_ddp_accumulates_only_where_the_link_is_the_limit():
     # Only the last backward pass hides a part of the 3.5 s in which 2 x 7/8 x 250 MB are sent.
     assert (run.train.grad_accum_steps, run.simulate.step_time) == (2, 2)
     assert run.train.steps == pytest.approx(200 // (2 + 3.5 - 2 / 3), abs=1)
-    assert "DDP (accumulation)" not in planned("simulate.bandwidth=100Gbit/s")
+    for bandwidth in ("100Gbit/s", "10Mbit/s"):  # the latter does not allow one step
+        assert planner(f"simulate.bandwidth={bandwidth}").row("DDP (accumulation)").batches == 8
 
 
 def test_one_gpu_with_accumulation_has_the_steps_and_the_batch_of_ddp_after_as_much_time_as_there_are_gpus():
