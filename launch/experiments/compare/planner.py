@@ -130,11 +130,12 @@ class Planner:
         return rows if own_exchange in exchanges else [own, *rows]
 
     def _applies(self, row: Row) -> bool:
-        return {
+        conditions: dict[str, bool] = {
             DDP_ACCUMULATION: row.batches > self._gpus,
             LATE_POWERSGD: self.cluster.has_slow_link and row.powersgd.get("start_step", 0) > _FIRST_COMPRESSED_STEP,
             ONE_NODE: self.cluster.hosts > 1 and self.cluster.gpus > 1,
-        }.get(row.method, True)
+        }
+        return conditions.get(row.method, True)
 
     def row(self, method: str, factor: float = 1) -> Row:
         """Return a row with `factor` times the budget."""

@@ -118,7 +118,8 @@ def _build_loop(run: RunConfig, folder: Path) -> tuple[nn.Module, int | None]:
 
 def _build(job: LoadedConfig[RunConfig], folder: Path) -> tuple[nn.Module, int | None]:
     run = job.config
-    with register_module_parameter_registration_hook(_move_to_meta_device), _StayOnMetaDevice():
+    hook = register_module_parameter_registration_hook(_move_to_meta_device)  # type: ignore[arg-type]
+    with hook, _StayOnMetaDevice():
         if run.loop is not None:
             return _build_loop(run, folder)
         planned = plan_model(run)

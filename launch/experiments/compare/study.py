@@ -240,6 +240,6 @@ class Study:
 
     def _train(self, _: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
         stop_signal = self.scheduler.train(runs, len(entries), self.later_work)
-        for run, _ in runs:  # an edit may have been undone since
-            self._check_files(run.files())
+        for checked in runs:  # an edit may have been undone since
+            self._check_files(checked.run.files())
         return stop_signal
