@@ -130,7 +130,7 @@ def async_diloco(dry_run: DryRun, options: AsyncDiLoCoConfig) -> StepCost:
     """Predict the period and the bits at which `PeriodController` settles. Each packet goes to every other worker."""
     if options.period == AUTO:
         dry_run.require_bandwidth("period: auto")
-    if "muon" in getattr(dry_run.run.optimizer, "name", "").lower():
+    if dry_run.run.train.orthogonalize or "muon" in getattr(dry_run.run.optimizer, "name", "").lower():
         options = options.preferring_plain_rule()
     cluster, step_s = dry_run.cluster, np.median(dry_run.sampled_step_s, axis=0)  # as the controller measures it
     packets = packet_bytes(dry_run, bits=1)

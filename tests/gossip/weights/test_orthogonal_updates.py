@@ -10,9 +10,12 @@ from functools import partial
 
 import pytest
 import torch
+import torch.distributed as dist
 from support.loops import Sam
 from support.orthogonal_training import backward, network, orthogonal, step_by_svd
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
 from torch.testing import assert_close
 
@@ -293,6 +296,16 @@ def test_extra_memory_is_below_one_copy_of_the_hidden_matrices():
     copies = subprocess.run([sys.executable, "-c", MEMORY], env=variables, capture_output=True, text=True, check=False)
     assert copies.returncode == 0, copies.stderr
     assert 0.1 < float(copies.stdout) < 0.8
+
+
+@pytest.mark.slow
+def test_a_sharded_model_is_rejected():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        with pytest.raises(UserError, match="got a sharded model"):
+            orthogonalized(model=parallelize_module(network(), init_device_mesh("cpu", (1,)), {"2": ColwiseParallel()}))
+    finally:
+        dist.destroy_process_group()
 
 
 def test_the_optimizer_can_be_garbage_collected():

@@ -9,7 +9,9 @@ import torch
 import yaml
 from support.commands import main
 from support.loop_jobs import summary, train, weights
-from support.orthogonal_training import backward, network, step_by_svd
+from support.orthogonal_training import backward, network, orthogonal, step_by_svd
+
+from gosgd import METHODS
 
 pytestmark = pytest.mark.slow
 STEPS = 6
@@ -61,6 +63,30 @@ nightly = partial(pytest.param, marks=pytest.mark.nightly)
 def test_job_has_the_weights_of_one_process(job, settings):
     train("run", *settings.split(), job=job)
     assert_trained_on_whole_batches("run")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    "exchange",
+    [
+        *(name for name in METHODS.names() if name not in ("easgd", "balanced_sync")),
+        "easgd, tau: 2",
+        "easgd, tau: 2, mode: async",
+        "matrix, rule: 'gosgd:GradientTracking'",
+        "gosgd, compress: int8",
+    ],
+)
+def test_every_method_moves_the_final_model_along_the_orthogonal_factor(exchange):
+    """Both workers compute the gradient of all samples, which hardly changes in these small steps."""
+    settings = "run.workers=2", "train.sampling=independent", "optimizer={name: sgd, lr: 0.03}", "train.precision=fp16"
+    train("run", f"exchange={{method: {exchange}}}", *settings, job="built_in.yaml")
+    model = network()
+    backward(model)
+    progress, gradient = model[2].weight.detach() - weights("run")["2.weight"], model[2].weight.grad
+    cosines = [
+        torch.cosine_similarity(progress.flatten(), one.flatten(), 0) for one in (gradient, orthogonal(gradient))
+    ]
+    assert cosines[1] > max(0.8, cosines[0] + 0.1)
 
 
 def test_resumed_job_has_the_weights_of_one_process():

@@ -87,6 +87,7 @@ def test_all_numbers_of_a_streamed_ring(explain):
             "gpus": 2,
             "gpus_per_worker": 1,
             "copies_per_step": 0.5,
+            "powersgd_rank": 4,  # 2 x (106 x rank + 26) bytes must fit into a quarter of the weights
         },
     }
     expected["cluster"]["this"] |= {"start_s": 0, "finish_s": 0.3, "evaluation_s": 0.3}
