@@ -49,6 +49,11 @@ def fill(array: Array, number: int) -> None:
     (array.fill if isinstance(array, np.ndarray) else array.fill_)(number)
 
 
+def sum_of_squares(vector: Array) -> Array:
+    """Return the dot product with itself. NumPy's `dot` would start threads that compete with those of torch."""
+    return np.einsum("i,i->", vector, vector) if isinstance(vector, np.ndarray) else torch.dot(vector, vector)
+
+
 def sum_by_index(values: Array, index: Array, count: int) -> Array:
     """Return `count` sums, of which number i adds the values whose index is i."""
     if isinstance(values, np.ndarray):

@@ -136,7 +136,7 @@ class InPlaceCompressor(Compressor):
     def encode_into(self, vector: Tensor, message: Tensors) -> None:
         """Fill the tensors of `message`."""
 
-    def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
+    def encode_and_measure(self, vector: Tensor, message: Tensors) -> Array:
         """Fill `message`, and return the vector's approximate sum of squares, which is finite only if the vector is."""
         self.encode_into(vector, message)
         return vector.dot(vector)

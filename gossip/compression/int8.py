@@ -60,8 +60,10 @@ class Int8(RoundingCompressor):
         sections = Int8Message(*message)
         if self._layout.groups:
             self._quantizer.round(groups, sections.values, sections.scales)
-        sections.head.copy_(head)
-        sections.tail.copy_(tail)
+        if self._layout.head:
+            sections.head.copy_(head)
+        if self._layout.tail:
+            sections.tail.copy_(tail)
 
     def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
         self.encode_into(vector, message)
@@ -76,8 +78,10 @@ class Int8(RoundingCompressor):
         if distances is not None:
             distances.observe(groups.flatten(), sections.values.flatten(), sections.scales)
         self._quantizer.merge(groups, sections.values, sections.scales, weight)
-        head.lerp_(sections.head, weight)
-        tail.lerp_(sections.tail, weight)
+        if self._layout.head:
+            head.lerp_(sections.head, weight)
+        if self._layout.tail:
+            tail.lerp_(sections.tail, weight)
 
     def decode(self, message: Tensors, like: Tensor) -> Tensor:
         values, scales, head, tail = message
@@ -261,7 +265,8 @@ class Int8Quantizer:
 
         The bound is at least 1/64 of the true sum, and is finite only if all weights are finite.
         """
-        return torch.dot(scales[:, 0], scales[:, 0]) * _QUANT_MAX**2
+        flat = scales.view(-1)
+        return torch.dot(flat, flat) * _QUANT_MAX**2
 
     def merge(self, weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
         """Dequantize and merge in place: weights <- (1 - weight) * weights + weight * values * scales."""
@@ -278,6 +283,8 @@ class Int8Quantizer:
     def _chunks(self, weights: Tensor, values: Tensor, scales: Tensor) -> Iterator[tuple[Tensor, ...]]:
         """Yield matching chunks of the three tensors, plus a scratch buffer shaped like the weight chunk."""
         groups = self._groups
-        for chunks in zip(*(torch.split(tensor, groups) for tensor in (weights, values, scales)), strict=True):
+        tensors = weights, values, scales
+        is_small = weights.shape[0] <= groups
+        for chunks in [tensors] if is_small else zip(*(torch.split(each, groups) for each in tensors), strict=True):
             length = chunks[0].shape[0]
             yield *chunks, self._scratch if length == groups else self._scratch[:length]

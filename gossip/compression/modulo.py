@@ -27,7 +27,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gosgd.gossip.compression.arrays import Array, as_array, as_tensor, astype, fill, join, namespace, sum_by_index
+from gosgd.gossip.compression.arrays import (
+    Array,
+    as_array,
+    as_tensor,
+    astype,
+    fill,
+    join,
+    namespace,
+    sum_by_index,
+    sum_of_squares,
+)
 from gosgd.gossip.compression.base import InPlaceCompressor, Placement, Tensors, TensorSpec, Workspace
 from gosgd.gossip.compression.modulo_kernels import (
     COLUMNS,
@@ -123,15 +133,14 @@ class Modulo(InPlaceCompressor):
         self.sketch, self.distances[...] = draft
         self.next_seed = self._generator.randrange(SEEDS)
 
-    def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
+    def encode_and_measure(self, vector: Tensor, message: Tensors) -> Array:
         self.encode_into(vector, message)
         return self.sum_of_squares()
 
-    @np.errstate(all="ignore")
-    def sum_of_squares(self) -> Tensor:
+    @np.errstate(over="ignore")
+    def sum_of_squares(self) -> Array:
         """Estimate the sum of squares of the weights in the last message."""
-        sketch = self.sketch.reshape(-1)
-        return as_tensor((sketch[None] @ sketch * GROUP_SIZE).reshape(()))
+        return sum_of_squares(self.sketch.reshape(-1)) * GROUP_SIZE
 
     def merge(
         self, message: Tensors, vector: Tensor, weight: float, distances: ConsensusErrorEstimator | None = None

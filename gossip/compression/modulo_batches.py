@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gosgd.gossip.compression.arrays import as_array
+from gosgd.gossip.compression.arrays import Array, as_array
 from gosgd.gossip.compression.message_format import MessageFormat
 from gosgd.gossip.compression.modulo import CPU_CHUNK_GROUPS, Batch, Block, Draft, Modulo
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
@@ -54,7 +54,7 @@ class ModuloBatches:
         self._written.clear()
         self._drafts.clear()
 
-    def write(self, block: int, message: Tensor) -> Tensor:
+    def write(self, block: int, message: Tensor) -> Array:
         """Fill the message, and return the approximate sum of squares of its weights."""
         compressor = self._compressors[block]
         if block not in self._drafts or self._drafts[block][1] != compressor.widening:

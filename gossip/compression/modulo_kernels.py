@@ -117,6 +117,13 @@ def _matmul(left: Tensor, right: Tensor) -> Tensor:
     return torch.mm(left, right, out=left.new_empty(left.shape[0], right.shape[1]))  # `out=` disables autocast
 
 
+def _shifted(words: Tensor, constants: Constants) -> Tensor:
+    """Return each row's code in the low bits of an integer, stored in the same order as the result of `_rotate`."""
+    if torch.compiler.is_compiling() or not words.is_cpu:
+        return words >> constants.code_shifts
+    return (words.transpose(0, 1) >> constants.code_shifts[:, None, :1]).transpose(0, 1)
+
+
 def _phases(groups: Tensor, periods: Tensor, signs: Tensor, dither: Tensor, constants: Constants) -> Tensor:
     frequencies = periods.to(signs.dtype).reciprocal().view(-1, 1, 1)
     return _rotate((groups * signs).mul_(frequencies).add_(dither).frac_().float(), constants)
@@ -143,7 +150,7 @@ def _merge(
     """Merge a message into `groups`. Return the RMS difference of the phases, of which `expected` is the prediction."""
     signs, dither = noise.view(2, -1, ROWS, COLUMNS).unbind()
     step = constants.step
-    codes = (words >> constants.code_shifts).bitwise_and_(constants.code_mask).float()
+    codes = _shifted(words, constants).bitwise_and_(constants.code_mask).float()
     offsets = _phases(groups, periods, signs, dither, constants).sub_(codes, alpha=step).sub_(constants.half_step)
     offsets.sub_(offsets.round())
     # Quantization explains half a step. The expected excess is the Huber loss of the true difference.

@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from gosgd.gossip.compression.arrays import Array
 from gosgd.gossip.compression.base import Tensors, Workspace
 from gosgd.gossip.compression.modulo import Modulo
 from gosgd.gossip.compression.modulo_batches import ModuloBatches
@@ -63,7 +64,7 @@ class WeightCodec:
         if block in self.compressors:
             self.compressors[block].encode_into(self.parameters[block], compressed)
 
-    def write_and_measure(self, block: int, message: Tensor) -> Tensor:
+    def write_and_measure(self, block: int, message: Tensor) -> Array:
         """Write a message, and return the approximate sum of squares of its parameters."""
         if self._batches is not None and block in self.compressors:
             squares = self._batches.write(block, message)

@@ -122,14 +122,16 @@ class EventQueue:
         return self._workers_to_wake.pop()
 
     def _deliver_until(self, time: float) -> bool:
-        """Advance to the next message arrival, but at most to `time`. Return whether any message arrived."""
-        deliveries = self.network.advance(time)
-        for delivery in deliveries:
-            record = delivery.key, delivery.sender, delivery.began, delivery.arrived
-            for rank in {delivery.sender, delivery.receiver}:
-                if rank < self._workers:
-                    self.deliveries[rank].append(record)
-        for worker in self._blocked_workers & {delivery.key for delivery in deliveries}:
-            self._blocked_workers.remove(worker)
-            self._scheduled_workers.add(worker, self.network.now)
-        return bool(deliveries)
+        """Deliver the messages up to `time`. Stop early and return True if one of them unblocks a worker."""
+        while deliveries := self.network.advance(time):
+            for key, sender, receiver, began, arrived in deliveries:
+                record = key, sender, began, arrived
+                for rank in {sender, receiver}:
+                    if rank < self._workers:
+                        self.deliveries[rank].append(record)
+            if unblocked := self._blocked_workers and self._blocked_workers & {each.key for each in deliveries}:
+                for worker in unblocked:
+                    self._blocked_workers.remove(worker)
+                    self._scheduled_workers.add(worker, self.network.now)
+                return True
+        return False

@@ -54,6 +54,8 @@ class MeasuringCopy:
         )
 
     def __call__(self, vector: Tensor, target: Tensor) -> Tensor:
+        if vector.numel() < _MIN_COMPILE_NUMEL:
+            return _copy_and_sum_squares(vector, target)
         end = len(vector) - len(vector) % _ROW_LENGTH
         squares: Tensor = self._copy_rows(vector[:end].view(-1, _ROW_LENGTH), target[:end].view(-1, _ROW_LENGTH))
         return squares.sum() + _copy_and_sum_squares(vector[end:], target[end:])

@@ -53,7 +53,8 @@ class WeightCopier:
         wire_format: WireFormat | None = None,
     ) -> None:
         self._blocks = [flat.vector[span] for span in parts]
-        self._parameters = [min(max(0, flat.parameter_size - span.start), len(flat.vector[span])) for span in parts]
+        self._parameter_blocks = [flat.vector[: flat.parameter_size][span] for span in parts]
+        self._parameters = [len(parameters) for parameters in self._parameter_blocks]
         self.backend = backend_for(flat.vector) if backend is None else backend
         self.timer: DeviceTimer | None = None
         workspace = Workspace(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
@@ -94,13 +95,14 @@ class WeightCopier:
 
     def write_and_measure(self, slot: Tensor, block: int = 0) -> AsyncRms:
         """Copy a block of weights into the buffer `slot`, and return its parameters' RMS (a lower bound for int8)."""
-        weights, param_count = self._blocks[block], self._parameters[block]
+        weights, parameters, param_count = self._blocks[block], self._parameter_blocks[block], self._parameters[block]
         if self.codec is not None and slot.dtype == COMPRESSED:
             square_sum = self.codec.write_and_measure(block, slot)
         else:
-            square_sum = self._copy_and_measure(weights[:param_count], slot[:param_count])
-            slot[param_count : len(weights)].copy_(weights[param_count:])
-        return AsyncRms(weights[:param_count], None, square_sum)
+            square_sum = self._copy_and_measure(parameters, slot[:param_count])
+            if param_count < len(weights):
+                slot[param_count : len(weights)].copy_(weights[param_count:])
+        return AsyncRms(parameters, None, square_sum)
 
     def merge(self, slot: Tensor, weight: float, steps: int, block: int = 0, overwrite: bool = False) -> Event | None:
         """Average the received weights in `slot` into the local weights w: w <- (1 - weight) * w + weight * slot.

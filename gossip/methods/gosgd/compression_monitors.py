@@ -15,7 +15,7 @@ from torch import Tensor
 from gosgd.gossip.communication.membership.member import RangeRequest, WorkerId
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 from gosgd.gossip.communication.transports.base import Transport
-from gosgd.gossip.compression.arrays import Array, as_array, as_tensor, astype, namespace
+from gosgd.gossip.compression.arrays import Array, as_array, as_tensor, astype, namespace, sum_of_squares
 from gosgd.gossip.compression.base import RoundingCompressor
 from gosgd.gossip.compression.range_monitor import RangeMonitor
 from gosgd.gossip.compression.weight_codec import WeightCodec
@@ -163,7 +163,7 @@ class RangeRequester(CompressionMonitor):
 
     def _count(self, block: int, failed: int, failed_again: int, highest_score: int) -> None:
         groups = len(self._scores[block])
-        request = self._status.range_request(block)
+        request = earlier_request = self._status.range_request(block)
         if failed_again >= groups / 2:
             self._warn_of_distance("it repeatedly failed to decode a block, and now asks for an exact copy")
         if failed_again >= groups / 2 or highest_score > _GROUP_LIMIT:
@@ -172,16 +172,17 @@ class RangeRequester(CompressionMonitor):
             request = RangeRequest.QUADRUPLE if request else RangeRequest.DOUBLE
         elif request:
             request = RangeRequest(request - 1)
-        self._status.set_range_request(block, request)
+        if request != earlier_request:
+            self._status.set_range_request(block, request)
         self._monitor.count(groups, int(failed))
 
     @np.errstate(all="ignore")
     def _measure_sizes(self, block: int) -> list[Array]:
         """Estimate the mean squares of the distance from the peers and of the weights, each summed over the groups."""
-        distances, sample = self._compressors[block].distances, self._samples[block]
-        sample = astype(sample, namespace(sample).float32)
-        scale = len(distances) / max(1, len(sample) * _ROW_LENGTH)
-        return [(distances * distances).sum(), (sample * sample).sum() * scale]
+        distances, rows = self._compressors[block].distances[:, 0], self._samples[block]
+        sample = astype(rows, namespace(rows).float32).reshape(-1)
+        scale = len(distances) / max(1, len(sample))
+        return [sum_of_squares(distances), sum_of_squares(sample) * scale]
 
     def _compare_sizes(self, block: int, distance: float, weights: float) -> None:
         """Judge the whole model, because a single layer may have started at zero."""

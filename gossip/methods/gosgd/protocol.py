@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership.mailboxes import Announcement, MailboxReader, MailboxWriter, MessageDetails
@@ -281,9 +281,13 @@ class MessageQueue(Peers[Peer]):
             key = self._mailbox_key(transport.me, receiver, block)
             transport.clock.send(key, receiver.rank, nbytes, departure=message.announced_at)
 
+    @cached_property
+    def _name(self) -> str:
+        return self.transport.directory.path.name
+
     def _mailbox_key(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:
         """Return a unique name for one sender-to-receiver channel, by which the simulated clock tracks messages."""
-        return f"{self.transport.directory.path.name} {sender.rank} {receiver.rank} {block}"
+        return f"{self._name} {sender.rank} {receiver.rank} {block}"
 
     def is_read_at_this_instant(self) -> bool:
         """In simulated time, return whether a peer whose step ends right now has yet to read a message from here."""
