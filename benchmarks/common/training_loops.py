@@ -42,9 +42,11 @@ class Network(NamedTuple):
 
 
 NETWORKS = {
+    "100k": Network(MlpConfig(hidden=[128]), (1, 28, 28), "mlp 784-128-10"),
     "200k": Network(CnnConfig(), (3, 28, 28), "cnn at 3x28x28"),
     "7m": Network(MlpConfig(hidden=[1520, 1520]), (3, 32, 32), "mlp 3072-1520-1520-10"),
     "25m": Network(MlpConfig(hidden=[3700, 3700]), (3, 32, 32), "mlp 3072-3700-3700-10"),
+    "30m": Network(MlpConfig(hidden=[4150, 4150]), (3, 32, 32), "mlp 3072-4150-4150-10"),
     "124m": Network(MlpConfig(hidden=[9700, 9700]), (3, 32, 32), "mlp 3072-9700-9700-10"),
     "gpt2": Network(GptConfig(layers=12, heads=12, width=768, context=1024), (8,), "GPT-2, 8 tokens a sample"),
 }

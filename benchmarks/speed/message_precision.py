@@ -1,4 +1,4 @@
-"""Time to write and to merge a message in each format, relative to a plain copy of the weights.
+"""Time to write and to merge a message in each format, beside a plain copy of the weights.
 
 One thread does what a worker does, block by block. Times are processor times, so other programs change them little.
 A long job compiles its kernels for `int8` and `modulo`, which are measured beside the uncompiled ones.
@@ -32,12 +32,13 @@ class Messages:
 
     Args:
         compiled: whether the kernels for large blocks are compiled from the start, or never.
+        blocks: their number, or 0 for the default on one host.
     """
 
-    def __init__(self, flat: FlatParameters, wire_dtype: str, compiled: bool = False) -> None:
-        blocks = default_block_count(flat.dimension)
+    def __init__(self, flat: FlatParameters, wire_dtype: str, compiled: bool = False, blocks: int = 0) -> None:
+        blocks = blocks or default_block_count(flat.dimension)
         buffers = flat.dimension - flat.parameter_size
-        options = GoSGDConfig(compress=None if wire_dtype == "float32" else wire_dtype)
+        options = GoSGDConfig(compress=None if wire_dtype == "float32" else wire_dtype, blocks=blocks)
         spec = options.message_spec(flat.dimension, flat.vector.dtype, buffers, flat.parameter_starts)
         self.nbytes = spec.message_bytes()
         parts = [spec.part(block) for block in range(blocks)]
@@ -57,6 +58,8 @@ class Messages:
 
     def write_and_measure(self) -> None:
         """Write, and check the weights for a divergence, as a worker on a CPU does."""
+        if self._copier.codec is not None:
+            self._copier.codec.begin_writes()
         for block, slot in enumerate(self._slots):
             self._copier.write_and_measure(slot, block).read()
 
@@ -64,20 +67,23 @@ class Messages:
         """Merge the slots into the weights."""
         self._steps += 1
         for block, slot in enumerate(self._slots):
-            self._copier.merge(slot, _MERGE_WEIGHT, self._steps, block)
+            if not self._copier.merge_later(slot, _MERGE_WEIGHT, self._steps, block):
+                self._copier.merge(slot, _MERGE_WEIGHT, self._steps, block)
+        if self._copier.codec is not None:
+            list(self._copier.codec.finish_merges())
 
 
-def measure(network: str, rounds: int, compiled: bool) -> dict[str, Any]:
+def measure(network: str, blocks: int, rounds: int, compiled: bool) -> dict[str, Any]:
     """Time all operations in turns; returns their seconds in each round, and the bytes of the messages."""
     flat = FlatParameters(NETWORKS[network].build())
     messages = {
-        wire_dtype: Messages(flat, wire_dtype) for wire_dtype in ("float32", "float16", "bfloat16", "int8", "modulo")
+        name: Messages(flat, name, False, blocks) for name in ("float32", "float16", "bfloat16", "int8", "modulo")
     }
     if compiled:
-        messages |= {f"{name}, compiled": Messages(flat, name, compiled=True) for name in ("int8", "modulo")}
+        messages |= {f"{name}, compiled": Messages(flat, name, True, blocks) for name in ("int8", "modulo")}
     operations: dict[str, Callable[[], object]] = {COPY: partial(torch.zeros_like(flat.vector).copy_, flat.vector)}
     # All writes come first, so that a merge finds its message in memory, like a receiver, and not in a cache.
-    operations |= {f"write {wire_dtype}": message.write for wire_dtype, message in messages.items()}
+    operations |= {f"write {wire_dtype}": message.write_and_measure for wire_dtype, message in messages.items()}
     operations |= {f"merge {wire_dtype}": message.merge for wire_dtype, message in messages.items()}
     for operation in operations.values():
         operation()
@@ -94,25 +100,28 @@ def show(found: dict[str, Any]) -> None:
     """Print the table."""
     seconds, whole = found["seconds"], found["bytes"]["float32"]
 
-    def over_copy(name: str) -> str:
-        return spread(mine / copy for mine, copy in zip(seconds[name], seconds[COPY], strict=True)).text(2)
+    def times(name: str) -> list[str]:
+        over_copy = spread(mine / copy for mine, copy in zip(seconds[name], seconds[COPY], strict=True))
+        return [spread(seconds[name]).text(3, 1e3), over_copy.text(2)]
 
     rows = [
-        [wire_dtype, f"{nbytes / whole:.3f}", over_copy(f"write {wire_dtype}"), over_copy(f"merge {wire_dtype}")]
+        [wire_dtype, f"{nbytes / whole:.3f}", *times(f"write {wire_dtype}"), *times(f"merge {wire_dtype}")]
         for wire_dtype, nbytes in found["bytes"].items()
     ]
-    print(f"\n{COPY} of {whole / 1e6:.0f} MB: {spread(seconds[COPY]).text(1, 1e3)} ms")
-    print(report.table(["format", "bytes", "write over copy", "merge over copy"], rows))
+    print(f"\n{COPY} of {whole / 1e6:.1f} MB: {spread(seconds[COPY]).text(3, 1e3)} ms")
+    print(report.table(["format", "bytes", "write, ms", "write over copy", "merge, ms", "merge over copy"], rows))
 
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark and report its results."""
     parser = command_line.parser("speed.message_precision", __doc__)
     parser.add_argument("--model", choices=NETWORKS, default="gpt2")
+    parser.add_argument("--blocks", type=command_line.whole(0), default=0, help="0 is the default on one host")
+    parser.add_argument("--eager", action="store_true", help="leave out the compiled kernels")
     parser.add_argument("--rounds", type=command_line.COUNT, default=15)
-    given, found = command_line.begin(parser, arguments, model="200k", rounds=2)
+    given, found = command_line.begin(parser, arguments, model="200k", rounds=2, eager=True)
     torch.set_num_threads(1)
-    results = measure(given.model, given.rounds, compiled=not given.quick)
+    results = measure(given.model, given.blocks, given.rounds, compiled=not given.eager)
     show(results)
     report.finish(given, found, results)
 
