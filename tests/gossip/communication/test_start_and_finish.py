@@ -195,9 +195,9 @@ def test_the_final_average_respects_masses_and_messages_in_flight(build):
     start(workers)
     expected = randomize(workers).mean(0)
     for block, worker in enumerate(workers):
-        queue = worker.queue
+        queue, algorithm = worker.queue, worker.algorithm
         until(lambda worker=worker: worker.receive() or worker.queue.available(0))
-        assert queue.push(queue.available(0)[0], queue.masses[block] // (block + 1), 0, block)
+        assert algorithm.push(queue.available(0)[0], algorithm.masses[block] // (block + 1), 0, block)
     assert together(workers, lambda worker: worker.leave()) == [True, False, False]
     torch.testing.assert_close(workers[0].flat.vector, expected)
     ledger = audit(workers[0].transport, 3)
