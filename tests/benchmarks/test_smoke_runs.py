@@ -6,7 +6,7 @@ import math
 import pytest
 from support.tiny_pretrained import TEXTS, make_model
 
-from benchmarks.accuracy import pretrained
+from benchmarks.accuracy import orthogonal_updates, pretrained
 from benchmarks.common import network_namespaces, wireguard
 from benchmarks.faults import bad_gradient, disturbed_job, lost_training, tunnel
 from benchmarks.headline import __main__ as headline
@@ -38,6 +38,11 @@ def test_fine_tuning_lowers_the_loss_of_a_pretrained_model(quick, results, tmp_p
     pretrained.main([*quick, "--tasks=text", f"--text={text}", f"--text-model={model}"])
     before, gossip, synchronous = (row["loss"] for row in results())
     assert max(gossip, synchronous) < before
+
+
+def test_orthogonalized_gosgd_is_compared_with_plain_gosgd_and_async_diloco(quick, results, tmp_path):
+    orthogonal_updates.main([*quick, f"--out={tmp_path}"])
+    assert len({row["loss"] for row in results()}) == 3
 
 
 def test_saving_is_compared_with_hashing_and_writing(quick, results):

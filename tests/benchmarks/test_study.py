@@ -8,6 +8,7 @@ import pytest
 import yaml
 from support.commands import main as forked
 
+from benchmarks.accuracy import orthogonal_updates
 from benchmarks.study import __main__ as study
 from benchmarks.study import pages
 from gosgd.launch.cli.main import main
@@ -33,8 +34,15 @@ def test_explain_recommends_the_winner_of_each_case(case, capsys):
     verdict = pages.verdicts(case)[-1]
     (winner,) = (row for row in verdict["rows"] if row["name"] == verdict["best"])
     assert main(["explain", str(Path(study.__file__).with_name(f"{case}.yaml")), "--json"]) == 0
-    advised = yaml.safe_load(json.loads(capsys.readouterr().out)["link"]["exchange"])["exchange"]
+    link = json.loads(capsys.readouterr().out)["link"]
+    advised = yaml.safe_load(link["exchange"])["exchange"]
     advised.pop("evaluate", None)  # it changes only the intermediate evaluations
+    if link["orthogonalization_steps"] is not None:  # the comparison has no row with `train.orthogonalize`
+        name = "gpt_" + case.split("_")[0]
+        stored = json.loads((pages.STORED.parent / "orthogonal_updates_study.json").read_text())["results"]
+        best = min((row for row in stored if row["case"] == name), key=lambda row: row["loss"])
+        assert best["row"] == "GoSGD, orthogonalized" and best["loss"] < winner["score"]
+        winner = orthogonal_updates.CASES[name].methods["GoSGD"]
     assert advised.items() <= winner["exchange"].items()
 
 
@@ -43,7 +51,18 @@ def test_a_comparison_is_stored_with_its_trials_and_the_python_version(tmp_path,
     monkeypatch.chdir(tmp_path)
     cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=2", "--methods=one worker"
     assert (
-        forked(["compare", "digits", "train={steps: 4}", *cluster, "--tune", "optimizer.lr=0.01,0.1", "--out=a"]) == 0
+        forked(
+            [
+                "compare",
+                "digits",
+                "train={steps: 4, orthogonalize: false}",
+                *cluster,
+                "--tune",
+                "optimizer.lr=0.01,0.1",
+                "--out=a",
+            ]
+        )
+        == 0
     )
     monkeypatch.setattr(pages, "STORED", Path())
     monkeypatch.setattr(pages, "PAGES", ())
@@ -60,7 +79,10 @@ def test_a_comparison_is_stored_with_its_trials_and_the_python_version(tmp_path,
 @pytest.mark.slow
 def test_a_comparison_without_tuning_has_no_trials(tmp_path):
     cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=2", "--methods=one worker"
-    assert forked(["compare", "digits", "train={steps: 4}", *cluster, f"--out={tmp_path / 'a'}"]) == 0
+    assert (
+        forked(["compare", "digits", "train={steps: 4, orthogonalize: false}", *cluster, f"--out={tmp_path / 'a'}"])
+        == 0
+    )
     (row,) = study.record(tmp_path / "a")["rows"]
     assert (row["tuned"], row["validation_losses"]) == ({}, [])
 

@@ -10,7 +10,9 @@ from typing import Any, Literal, NamedTuple
 import yaml
 
 from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
+from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.launch.jobs.prediction.dry_run import DryRun
+from gosgd.trainers.models.pretrained import PretrainedConfig
 
 FAST_LINK = 1.5
 """Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
@@ -23,9 +25,16 @@ _MAX_PERIOD = 16
 _POWERSGD_RANKS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64)
 _POWERSGD_STEPS = 0.5
 """The time of PowerSGD's all-reduces in the language-model study, in steps. A lower rank may learn less."""
+_FLOP_PER_WEIGHT_AND_WIDTH = 25
+"""The five Newton-Schulz iterations take 300 x width^3 FLOP for a transformer block of 12 x width^2 weights."""
+ORTHOGONALIZATION_FLOPS = 100e12
+"""An estimate of a data-centre GPU's speed in bfloat16 matrix products, per second."""
+_MAX_ORTHOGONALIZATION_STEPS = 0.25
+"""An estimate. `async_diloco` learns almost as well, and orthogonalizes at most once in six steps."""
 _BITS = {None: 32, "int8": 8.5, "int4": 4.25, "int2": 2.125, "sign": 1}
 _STUDY = "../results/time_to_accuracy.md"
 _LANGUAGE_MODEL = "../results/language_model.md"
+_ORTHOGONAL_UPDATES = "../results/orthogonal_updates.md"
 Stragglers = Literal["none", "permanent", "random"]
 
 
@@ -38,6 +47,7 @@ class Cluster(NamedTuple):
     gpus_per_worker: int = 1
     is_sharded: bool = False
     powersgd_rank: int | None = None  # None if the model's shapes are unknown
+    orthogonalization_steps: float | None = None  # the time of `train.orthogonalize`; None if it is not advised
 
     @property
     def workers(self) -> int:
@@ -87,6 +97,21 @@ def yaml_line(section: str, options: dict[str, Any]) -> str:
 def _suits_persyn(cluster: Cluster) -> bool:
     has_few_workers = cluster.workers <= MOST_DILOCO_WORKERS
     return cluster.has_very_slow_link and has_few_workers and _one_bit_period(cluster) <= _MAX_PERIOD
+
+
+def orthogonalization_steps(dry_run: DryRun, has_model: bool, step_s: float) -> float | None:
+    """Estimate the time of `train.orthogonalize` in steps, for a transformer with as many parameters as the model.
+
+    Return None if that is too long, if the job would reject the key, or if it fine-tunes, where the gain is small.
+    """
+    run, flat = dry_run.run, dry_run.flat
+    is_fine_tuning = isinstance(run.model, PretrainedConfig) or run.train.init_from is not None
+    if run.train.shard > 1 or is_fine_tuning or (has_model and not find_hidden_matrices(flat)):
+        return None
+    parameters = dry_run.simulated_bytes(flat.vector.nbytes) / flat.vector.element_size()
+    width = 2 * math.pow(parameters, 1 / 3)  # that of a transformer which is about 100 times as wide as it is deep
+    steps = _FLOP_PER_WEIGHT_AND_WIDTH * width * parameters / ORTHOGONALIZATION_FLOPS / step_s
+    return steps if steps <= _MAX_ORTHOGONALIZATION_STEPS else None
 
 
 def _one_bit_period(cluster: Cluster) -> int:
@@ -158,10 +183,18 @@ _TEMPLATES = [
         exchange={"method": "gosgd", "rho": "auto"},
     ),
     Recommendation(
+        f"a slow network (under {FAST_LINK} copies per step) and Adam(W) with orthogonalized updates",
+        "`{}`",
+        lambda cluster: cluster.has_slow_link and cluster.orthogonalization_steps is not None,
+        f"[First with AdamW]({_ORTHOGONAL_UPDATES}#a-language-model-on-slow-links)",
+        optimizers=("adam", "adamw"),
+        exchange={"method": "gosgd", "rho": "auto", "compress": "modulo"},
+    ),
+    Recommendation(
         f"a slow network (under {FAST_LINK} copies per step), up to {MOST_DILOCO_WORKERS} workers, and Adam(W) or SGD",
         "`{}`, or `gosgd run --exchange method=async_diloco`",
         lambda cluster: cluster.has_slow_link and cluster.workers <= MOST_DILOCO_WORKERS,
-        f"[First with AdamW]({_LANGUAGE_MODEL}#adamw); no result with SGD",
+        f"[Second with AdamW]({_ORTHOGONAL_UPDATES}#a-language-model-on-slow-links); no result with SGD",
         optimizers=("adam", "adamw", "sgd"),
         exchange={"method": "async_diloco"},
     ),
@@ -210,6 +243,13 @@ _TEMPLATES = [
         lambda cluster: cluster.has_slow_link and cluster.gpus > 1,
         f"[Faster than flat gossip]({_STUDY}#four-nodes)",
         n=lambda cluster: cluster.gpus,
+    ),
+    Recommendation(
+        "any network, Adam(W), and training from scratch without sharding",
+        "in addition, `train.orthogonalize: true`",
+        lambda cluster: cluster.orthogonalization_steps is not None,
+        f"[Helps GoSGD and DDP]({_ORTHOGONAL_UPDATES})",
+        n_formula=f", if `gosgd explain` finds that it adds at most {_MAX_ORTHOGONALIZATION_STEPS:.0%} to a step",
     ),
 ]
 RULES = [rule._replace(choice=rule.choice.format(rule.exchange_line)) for rule in _TEMPLATES]

@@ -8,7 +8,15 @@ from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.experiments.explain.advice import Cluster, Stragglers, advice_for, fitting_powersgd_rank, yaml_line
+from gosgd.launch.experiments.explain.advice import (
+    ORTHOGONALIZATION_FLOPS,
+    Cluster,
+    Stragglers,
+    advice_for,
+    fitting_powersgd_rank,
+    orthogonalization_steps,
+    yaml_line,
+)
 from gosgd.launch.experiments.explain.cluster_view import format_number, mean_compute_s
 from gosgd.launch.jobs.prediction.dry_run import DryRun
 from gosgd.launch.jobs.yaml_plan import check_parallelism
@@ -38,6 +46,8 @@ def recommend(
     layout = one_worker_per_host(dry_run, cluster, stragglers)
     optimizer = getattr(run.optimizer, "name", None) if has_data else None
     is_assumed = optimizer not in OPTIMIZERS.names()
+    if is_assumed or optimizer in ("adam", "adamw"):
+        cluster = cluster._replace(orthogonalization_steps=orthogonalization_steps(dry_run, flat is not None, step_s))
     advised_cluster = cluster._replace(gpus_per_worker=gpus) if layout else cluster
     sections = dict(run) | {"simulate": options}
     sections |= {name: sections[name].model_copy(update=changes) for name, changes in layout.items()}
@@ -46,7 +56,7 @@ def recommend(
         try:
             if rule.exchange is not None:
                 jobs[rule.situation] = _validated(sections | {"exchange": rule.exchange})
-            if rule.exchange is not None or sections["train"].replicate == gpus:
+            if rule.n is None or sections["train"].replicate == gpus:
                 rules.append(rule)
         except ValueError as error:
             errors.append(error)
@@ -120,10 +130,18 @@ def _find_stragglers(dry_run: DryRun) -> Stragglers:
 
 def format_recommendation(link: dict[str, Any], estimates: dict[str, Any]) -> list[str]:
     """Return the recommendation, whose first paragraph is valid YAML, then its reason and the other advice."""
-    lines = [link["exchange"], *(yaml_line(name, changes) for name, changes in link["layout"].items())]
+    sections = dict(link["layout"])
+    if link["orthogonalization_steps"] is not None:
+        sections["train"] = sections.get("train", {}) | {"orthogonalize": True}
+    lines = [link["exchange"], *(yaml_line(name, changes) for name, changes in sections.items())]
     if estimates["recommended"]["step_s"] is not None:
         step_s, ddp_s = (format_duration(estimates[key]["step_s"]) for key in ("recommended", "ddp"))
         lines.append(f"# predicted: {step_s} per step, and {ddp_s} with DDP")
+    if link["orthogonalization_steps"] is not None:
+        lines.append(
+            f"# train.orthogonalize adds about {link['orthogonalization_steps']:.0%} to a step, on a GPU with"
+            f" {ORTHOGONALIZATION_FLOPS / 1e12:g} TFLOP/s"
+        )
     if (period := estimates["recommended"].get("period") or 0) > 1:
         lines.append(f"# a worker sends its weights to another host once in {format_number(period)} steps")
     if period > _LONGEST_USEFUL_PERIOD:

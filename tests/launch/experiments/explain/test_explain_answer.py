@@ -230,9 +230,31 @@ def test_one_cluster_has_one_answer_with_its_assumptions(explain):
     jobs = "--workers=32", "loop.yaml --workers=32", "loop.yaml train.replicate=8 --workers=4"
     texts = [explain(*job.split(), "--model-size=498MB", *LINK[1:]) for job in jobs]
     for text in texts:
-        assert text.startswith("exchange: {method: async_diloco}") and "unknown size" not in text
+        assert (
+            text.startswith("exchange: {method: gosgd")
+            and "orthogonalize: true}" in text
+            and "unknown size" not in text
+        )
         assert "It assumes AdamW, because the optimizer is unknown; equally fast" in text and "gosgd compare" in text
-    assert "train: {replicate: 8}" in texts[1] and "keeps its batch size per GPU" in texts[1]
+    assert "train: {replicate: 8, orthogonalize: true}" in texts[1] and "keeps its batch size per GPU" in texts[1]
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_advised"),
+    [
+        ("optimizer.name=adamw", True),
+        ("optimizer.name=sgd", False),
+        ("optimizer.name=muon", False),
+        ("optimizer.name=adamw train.shard=2", False),
+        ("optimizer.name=adamw train.init_from=weights.pt", False),
+        ("optimizer.name=adamw model.hidden=[]", False),
+        ("optimizer.name=adamw --model-size=4GB --step-time=1s", False),  # it would add half a step
+        ("optimizer.name=adamw --bandwidth=1TB/s", True),
+    ],
+)
+def test_orthogonal_updates_are_advised_where_they_have_won(explain, settings, is_advised):
+    answer, _ = explain("small.yaml", "--model-size=498MB", *LINK, *settings.split()).split("\n\n", 1)
+    assert ("train: {orthogonalize: true}" in answer) == ("adds about 2% to a step" in answer) == is_advised
 
 
 @pytest.mark.parametrize("simulate", ["", "simulate: {latency: 5ms}"])
