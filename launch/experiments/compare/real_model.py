@@ -29,6 +29,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.options import count_shapes
 from gosgd.launch.experiments.explain.planned_model import plan_model
 from gosgd.launch.experiments.sweep.evaluations import steps_from_epochs
+from gosgd.launch.jobs.leading_imports import shared_libraries
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl, restore_python_path
 from gosgd.launch.supervisor.exit_message import describe_exit
@@ -55,6 +56,7 @@ def build_real_model(job: RunConfig, fork_server: ForkServer) -> RealModel:
     with tempfile.TemporaryDirectory() as folder:
         job_file, answer_file, log = (Path(folder, name) for name in ("job.yaml", "answer.json", "log"))
         write_config(job_file, dump(job, concealed=True))
+        fork_server.libraries = shared_libraries(job)  # which the trials then need not import again
         pid = fork_server.start(ProcessSpec("gosgd-model", __name__, [str(job_file), str(answer_file)], {}, log, log))
         try:
             status = os.waitpid(pid, 0)[1]
