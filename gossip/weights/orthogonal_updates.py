@@ -198,7 +198,8 @@ class _StepHooks:
         while self._snapshots:
             _replace_updates(self._snapshots.pop())
         while self._withheld_gradients:
-            matrix, matrix.grad = self._withheld_gradients.popitem()
+            matrix, gradient = self._withheld_gradients.popitem()
+            matrix.grad = gradient
 
 
 def _run_closure(snapshots: list[_Snapshot], closure: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
