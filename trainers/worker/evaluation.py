@@ -66,7 +66,7 @@ class ConsensusEvaluation:
         self._training_start = self._evaluation_s = self._waiting_s = 0.0
         self._may_advise_sharding = (
             exchange.traits.collective and exchange.job.workers > 1 and evaluator.sharding is None
-        )
+        ) and not exchange.job.clock.simulated  # evaluations take no simulated time
         self._may_advise_global = (
             exchange.options.has_global_weights() and not exchange.options.evaluates_global_weights()
         )

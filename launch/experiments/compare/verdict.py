@@ -344,12 +344,12 @@ def _how_to_train(findings: Findings, settings: Settings, job_file: Path) -> Ite
     if not findings.has_learned:
         return
     run = findings.planner.job.config
-    if findings.real.job.config.train.steps and (
-        share := winner.row.batches / (run.run.workers * run.train.replicate)
-    ) not in (0, 1):
-        yield (
-            f"The global batch is {share:.3g} times the job's, so divide train.steps by that to draw as many samples."
-        )
+    gpus, batches = run.run.workers * run.train.replicate, winner.row.batches
+    if findings.real.job.config.train.steps and batches not in (0, gpus):
+        change = f"multiply train.steps by {gpus / batches:.3g}"
+        if batches > gpus:
+            change = f"divide train.steps by {batches / gpus:.3g}"
+        yield f"The winner's global batch differs from the job's, so {change} to draw as many samples."
     if findings.is_stand_in:
         untuned = {key: value for key, value in settings.items() if key not in findings.tuned}
         if "data.batch_size" in untuned:  # the real job has its own
