@@ -209,7 +209,7 @@ def test_a_loop_opens_from_its_checkpoints_and_resumes_from_step_8_to_its_final_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["1bba1c5/loop", "directory_12/loop_in_epochs", "directory_13/loop_in_epochs"])
+@pytest.mark.parametrize("name", ["1bba1c5/loop", *(f"directory_{version}/loop_in_epochs" for version in (12, 13, 14))])
 def test_a_stopped_loop_resumes_its_batches_scheduler_and_state_and_ends_like_an_undisturbed_one(name):
     run = copy_of(f"{name}_stopped")
     assert newest_checkpoint(run, 0).stem == "step-000000004"
