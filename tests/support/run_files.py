@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,12 @@ def summary_of(folder: Path) -> dict[str, Any]:
     """Return the final summary of the run in `folder`/run."""
     summary: dict[str, Any] = json.loads((folder / "run" / "final" / "summary.json").read_text())
     return summary
+
+
+def warnings_in(folder: Path, output: str) -> list[str]:
+    """Return gosgd's warnings in the output of a command, and in the logs of the workers of all runs below `folder`."""
+    texts = [output, *(path.read_text() for path in folder.rglob("logs/*/*/stderr.log"))]
+    return [line for text in texts for line in text.splitlines() if re.search(r"\bwarning: | WARNING ", line)]
 
 
 def assert_same_final_model(one: Path, other: Path, rtol: float = 1e-4, atol: float = 1e-5) -> None:

@@ -1,4 +1,4 @@
-"""For every recipe, the command line that started a run also resumes it."""
+"""For every recipe, the command line that started a run also resumes it, without a warning."""
 
 import json
 import pickle
@@ -9,7 +9,7 @@ import pytest
 import yaml
 from support.commands import gosgd, main
 from support.idx_format import idx
-from support.run_files import lines
+from support.run_files import lines, warnings_in
 from support.tiny_pretrained import TEXTS, make_model, write_lines
 
 from benchmarks.common import synthetic_images
@@ -90,10 +90,12 @@ def test_recipe_resumes_with_its_original_command_line(recipe, capsys, request):
 
     keys = PREPARATIONS.get(recipe, list)()
     command = ["train", recipe, *keys, "run.log_every=1", "run.tensorboard=false", "--workers=2", "--resume=auto"]
-    train(3)
+    output = train(3)
     run = Path("runs", recipe)
     before = {path: len(lines(path)) for path in run.glob("workers/*/metrics.jsonl")}
-    changes = [line for line in train(6).splitlines() if line.startswith(f"{run}: ")]
+    output += train(6)
+    assert not warnings_in(run, output)
+    changes = [line for line in output.splitlines() if line.startswith(f"{run}: ")]
     assert changes == [f"{run}: train.steps changes from 3 to 6"]
     summary = json.loads((run / "final/summary.json").read_text())
     assert (summary["job"], summary["interrupted"], summary["steps"] >= 6) == (1, False, True)
