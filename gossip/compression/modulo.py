@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
@@ -193,7 +193,8 @@ class Batch:
         kernels = self._first.kernels
         # The size of a batch varies with the timing of the messages, and must not decide when the kernels are compiled.
         compiled = kernels.sketch, kernels.encode, kernels.merge
-        self._sketch, self._encode, self._merge = compiled if len(blocks) == 1 else kernels.uncompiled
+        functions: Sequence[Callable[..., Any]] = compiled if len(blocks) == 1 else kernels.uncompiled
+        self._sketch, self._encode, self._merge = functions
 
     def _per_group(self, per_block: Array) -> Array:
         """Repeat values of the shape [..., blocks, :] for each group. Those of a single block can be broadcast."""

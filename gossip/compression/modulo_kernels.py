@@ -80,9 +80,18 @@ class Kernels:
         rows = torch.arange(ROWS, dtype=torch.int32, device=self._device)
         code_shifts = (rows * bits).view(-1, 1).repeat(1, COLUMNS)  # broadcasting would prevent vectorization
         levels = 2**bits
-        numbers = levels, 0.5 / levels, 0.5 / levels + _PHASE_TOLERANCE
-        scalars = [self._rotations[0].new_full((), number) for number in numbers]
-        return Constants(*self._rotations, code_shifts, rows.new_full((), levels - 1), *scalars, 1 / levels)
+        rotation, row_rotation, column_rotation = self._rotations
+        return Constants(
+            rotation,
+            row_rotation,
+            column_rotation,
+            code_shifts,
+            code_mask=rows.new_full((), levels - 1),
+            levels=rotation.new_full((), levels),
+            half_step=rotation.new_full((), 0.5 / levels),
+            max_rounding=rotation.new_full((), 0.5 / levels + _PHASE_TOLERANCE),
+            step=1 / levels,
+        )
 
     def noise(self, seeds: Array) -> Array:
         """Return the signs and the dither of messages, shape [2, messages, group size]. Seeds stay on the device."""
