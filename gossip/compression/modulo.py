@@ -116,15 +116,15 @@ class Modulo(InPlaceCompressor):
         self.reset(vector)
 
     def reset(self, vector: Tensor) -> None:
-        batch = Batch([Block(self, as_array(vector), ())])
+        batch = BlockBatch([Block(self, as_array(vector), ())])
         self.sketch = batch.sketch([values for _, values in batch.chunks()])
 
     def reseed(self, seed: int | str) -> None:
         self._generator = random.Random(seed)
         self.next_seed = self._generator.randrange(SEEDS)
 
-    def _alone(self, vector: Tensor, message: Tensors) -> Batch:
-        return Batch([Block(self, as_array(vector), tuple(map(as_array, message)))])
+    def _alone(self, vector: Tensor, message: Tensors) -> BlockBatch:
+        return BlockBatch([Block(self, as_array(vector), tuple(map(as_array, message)))])
 
     def encode_into(self, vector: Tensor, message: Tensors) -> None:
         self.mark_sent(*self._alone(vector, message).encode())
@@ -178,7 +178,7 @@ class Draft(NamedTuple):
     distances: Array
 
 
-class Batch:
+class BlockBatch:
     """Blocks of one worker whose groups are processed together: a single block, or several small ones on a CPU.
 
     A small block takes less time than the hundred calls that process it. A batch changes only the rounding.

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gosgd.gossip.compression.arrays import Array, as_array
 from gosgd.gossip.compression.message_format import MessageFormat
-from gosgd.gossip.compression.modulo import CPU_CHUNK_GROUPS, Batch, Block, Draft, Modulo
+from gosgd.gossip.compression.modulo import CPU_CHUNK_GROUPS, Block, BlockBatch, Draft, Modulo
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 
 
@@ -70,7 +70,7 @@ class ModuloBatches:
         count = min(self.size, self._expected_writes - len(self._written) - len(self._drafts))
         others = self._compressors.keys() - self._written - self._drafts.keys() - {first}
         blocks = [first, *sorted(others, key=lambda block: (block < first, block))][: max(1, count)]
-        drafts = Batch([self._outgoing[block].block for block in blocks]).encode()
+        drafts = BlockBatch([self._outgoing[block].block for block in blocks]).encode()
         for block, draft in zip(blocks, drafts, strict=True):
             self._drafts[block] = draft, self._compressors[block].widening
 
@@ -92,5 +92,5 @@ class ModuloBatches:
             blocks = sorted(self._waiting, key=lambda block: -len(self._waiting[block]))[: self.size]
             buffers, weights, estimators = zip(*[self._waiting[block].pop(0) for block in blocks], strict=True)
             self._waiting = {block: merges for block, merges in self._waiting.items() if merges}
-            Batch([buffer.block for buffer in buffers]).merge(weights, estimators)
+            BlockBatch([buffer.block for buffer in buffers]).merge(weights, estimators)
             yield from zip(blocks, weights, strict=True)

@@ -19,7 +19,7 @@ from gosgd.launch.experiments.compare.rows import select_rows
 from gosgd.launch.experiments.compare.stages import Stages
 from gosgd.launch.experiments.compare.study import Grid, Study, check_own_files
 from gosgd.launch.experiments.compare.verdict import Findings, make_verdict
-from gosgd.launch.experiments.report.verdict import VERDICT_FILE, Verdict
+from gosgd.launch.experiments.report.verdict import VERDICT_FILE, ComparisonVerdict
 from gosgd.launch.experiments.sweep.comparison import update_comparison
 from gosgd.launch.experiments.sweep.folder import SweepFolder
 from gosgd.launch.experiments.sweep.runs import file_lock, write_text
@@ -56,7 +56,7 @@ def compare(job: LoadedConfig[RunConfig], options: Options, fork_server: ForkSer
     folder = SweepFolder(options.out or _default_directory(job.config.name))
     folder.target, folder.verdict, folder.ignore_changed_files = None, [], options.ignore_changed_files
     check_own_files(folder.path)
-    Verdict.read(folder.path)  # raises for that of a later release, which must not be overwritten
+    ComparisonVerdict.read(folder.path)  # raises for that of a later release, which must not be overwritten
     real = RealJob.inspect(job, bool(options.shrink), fork_server)
     machine = Machine.detect()
     study = Study(

@@ -21,7 +21,7 @@ from gosgd.launch.experiments.report.groups import group_runs
 from gosgd.launch.experiments.report.notes import optimizer_notes
 from gosgd.launch.experiments.report.run_reader import RunData
 from gosgd.launch.experiments.report.simulated_cluster import describe_cluster
-from gosgd.launch.experiments.report.verdict import Verdict, VerdictRow, format_range, round_down
+from gosgd.launch.experiments.report.verdict import ComparisonVerdict, VerdictRow, format_range, round_down
 from gosgd.launch.experiments.sweep.combinations import Settings
 from gosgd.launch.output import metric_format, number
 from gosgd.trainers.config import RunConfig
@@ -74,13 +74,13 @@ class Findings:
         return any(key in rates or key.endswith(_RATE_KEYS) or not rates for key in self.tuned)
 
 
-def make_verdict(findings: Findings, job_file: Path) -> Verdict:
+def make_verdict(findings: Findings, job_file: Path) -> ComparisonVerdict:
     planner, winner, speedup = findings.planner, findings.winner, findings.speedup
     settings = findings.real.settings(winner.row, planner)
     if not findings.real.is_shrunken:
         settings |= findings.tuned
     results = [*findings.results, *findings.longer]
-    return Verdict(
+    return ComparisonVerdict(
         best=winner.name,
         baseline=speedup.first.name if speedup and speedup.first else None,
         speedup_range=speedup and (speedup.low, speedup.high),

@@ -16,7 +16,7 @@ from gosgd.launch.experiments.report import group_charts, worker_charts
 from gosgd.launch.experiments.report.axes import Figure
 from gosgd.launch.experiments.report.groups import SeedGroup, group_runs
 from gosgd.launch.experiments.report.run_reader import RunData
-from gosgd.launch.experiments.report.verdict import Verdict
+from gosgd.launch.experiments.report.verdict import ComparisonVerdict
 from gosgd.launch.experiments.report.verdict_chart import plot_verdict
 
 _STYLE: Any = {
@@ -70,7 +70,7 @@ def render_charts(runs: Sequence[RunData]) -> Iterator[tuple[str, list[RenderedF
             yield name, [RenderedFigure(*_render(figure, _STYLE, "png", "pdf")) for figure in chart_figures]
 
 
-def render_verdict(verdict: Verdict) -> RenderedFigure:
+def render_verdict(verdict: ComparisonVerdict) -> RenderedFigure:
     with matplotlib.rc_context(_STYLE):
         return RenderedFigure(*_render(plot_verdict(verdict), _STYLE, "png", "pdf"))
 

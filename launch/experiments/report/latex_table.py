@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from gosgd.launch.experiments.report import tables
 from gosgd.launch.experiments.report.groups import SeedGroup
 from gosgd.launch.experiments.report.notes import notes
-from gosgd.launch.experiments.report.verdict import Verdict
+from gosgd.launch.experiments.report.verdict import ComparisonVerdict
 
 _MAX_COLUMNS = 7
 """Number of columns that fit on a page. A wider table drops all metrics but the first and the one in `--target`."""
@@ -69,7 +69,7 @@ def latex_table(groups: Sequence[SeedGroup]) -> bytes:
     return _tabular(notes(groups), "l" + "r" * (len(titles) - 1), [header, list(map(_format_row, rows))])
 
 
-def verdict_latex_table(verdict: Verdict) -> bytes:
+def verdict_latex_table(verdict: ComparisonVerdict) -> bytes:
     """Return the table of a comparison, with its verdict as comments. The settings would not fit on a page."""
     titles, *rows = (_format_row([name, *numbers]) for name, _, *numbers in verdict.table())
     blocks = [[titles], rows[: len(verdict.rows)], rows[len(verdict.rows) :]]

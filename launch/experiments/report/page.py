@@ -19,7 +19,7 @@ from gosgd.launch.experiments.report.latex_table import latex_table, unsupported
 from gosgd.launch.experiments.report.notes import notes
 from gosgd.launch.experiments.report.run_reader import FIGURES_DIR_SUFFIX, MetricsLine, RunData
 from gosgd.launch.experiments.report.simulated_cluster import describe_cluster
-from gosgd.launch.experiments.report.verdict import TEXT_COLUMNS, Verdict
+from gosgd.launch.experiments.report.verdict import TEXT_COLUMNS, ComparisonVerdict
 from gosgd.launch.output import fill_template, load_pyplot, write_no_follow
 from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.utils.errors import UserError
@@ -70,17 +70,17 @@ def write_comparison(runs: Sequence[RunData], folder: Path, plots: bool = True) 
     return tables.terminal_table(group_runs(runs))
 
 
-def _read_verdict(runs: Sequence[RunData]) -> Verdict | None:
+def _read_verdict(runs: Sequence[RunData]) -> ComparisonVerdict | None:
     """Return the verdict if the runs are those of `gosgd compare`. A later sweep in its folder clears the text."""
     planned = runs[0].planned
-    return Verdict.read(planned.path.parent) if planned and planned.verdict else None
+    return ComparisonVerdict.read(planned.path.parent) if planned and planned.verdict else None
 
 
 def _write_files(
     runs: Sequence[RunData],
     html_path: Path,
     table_prefix: str,
-    verdict: Verdict | None,
+    verdict: ComparisonVerdict | None,
     why_no_plots: str,
     all_plots: bool,
 ) -> int:
@@ -143,7 +143,7 @@ def render_html(
     runs: Sequence[RunData],
     plots: Iterable[tuple[str, list[RenderedFigure]]],
     why_no_plots: str = "",
-    verdict: Verdict | None = None,
+    verdict: ComparisonVerdict | None = None,
 ) -> str:
     groups = group_runs(runs)
     matrices = [(group, sum_confusion_matrices([run.confusion for run in group.finished])) for group in groups]

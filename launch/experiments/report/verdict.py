@@ -44,7 +44,7 @@ class VerdictRow(BaseModel):
         return statistics.stdev(self.scores) if len(self.scores) > 1 else None
 
 
-class Verdict(BaseModel):
+class ComparisonVerdict(BaseModel):
     """The contents of verdict.json."""
 
     format_version: int = format_versions.VERDICT.version
@@ -64,7 +64,7 @@ class Verdict(BaseModel):
     settings: dict[str, object] = Field(default_factory=dict)
 
     @classmethod
-    def read(cls, folder: Path) -> Verdict | None:
+    def read(cls, folder: Path) -> ComparisonVerdict | None:
         """Return a folder's verdict. None if it has none, or an unversioned one, which has only enough for its text."""
         entries = read_json_object(folder / VERDICT_FILE)
         is_versioned = format_versions.VERDICT.check_object(folder / VERDICT_FILE, entries)

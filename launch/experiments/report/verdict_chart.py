@@ -10,7 +10,7 @@ import matplotlib.figure
 from matplotlib.ticker import LogLocator, NullFormatter, PercentFormatter
 
 from gosgd.launch.experiments.report.axes import Axes, Figure
-from gosgd.launch.experiments.report.verdict import Verdict, VerdictRow, format_range
+from gosgd.launch.experiments.report.verdict import ComparisonVerdict, VerdictRow, format_range
 from gosgd.launch.output import metric_format, number
 from gosgd.utils.durations import format_duration
 
@@ -19,7 +19,7 @@ _MARKERS = "s^vDP<>X"
 _LOG_TIME_MIN_RATIO = 5
 
 
-def plot_verdict(verdict: Verdict) -> Figure:
+def plot_verdict(verdict: ComparisonVerdict) -> Figure:
     """Draw the ranking and, beside it, the longer runs of the baselines if there are any."""
     num_panels = 2 if verdict.longer_rows else 1
     figure = matplotlib.figure.Figure(figsize=(11, max(3.2, 1.2 + 0.3 * len(verdict.rows))))
@@ -30,7 +30,7 @@ def plot_verdict(verdict: Verdict) -> Figure:
     return figure
 
 
-def _draw_ranking(axis: Axes, verdict: Verdict) -> None:
+def _draw_ranking(axis: Axes, verdict: ComparisonVerdict) -> None:
     rows = verdict.ranked(verdict.rows)
     for position, row in enumerate(rows):
         color = _color(row, verdict)
@@ -50,7 +50,7 @@ def _draw_ranking(axis: Axes, verdict: Verdict) -> None:
     _set_title(axis, f"{verdict.best} {'ties for the lead' if verdict.ties else 'is best'} at equal time")
 
 
-def _draw_longer_runs(axis: Axes, verdict: Verdict) -> None:
+def _draw_longer_runs(axis: Axes, verdict: ComparisonVerdict) -> None:
     winner = verdict.winner
     axis.axhline(winner.score, color=_WINNER, linestyle="--", linewidth=1)
     axis.plot(1, winner.score, "o", markersize=7, color=_WINNER, label=winner.name)
@@ -83,11 +83,11 @@ def _draw_longer_runs(axis: Axes, verdict: Verdict) -> None:
     _set_title(axis, f"{subject} needs {format_range(low, high)} times as long{caveat}")
 
 
-def _color(row: VerdictRow, verdict: Verdict) -> str:
+def _color(row: VerdictRow, verdict: ComparisonVerdict) -> str:
     return _WINNER if row is verdict.winner else _BASELINE if row.is_baseline else _OTHER
 
 
-def _score_label(verdict: Verdict) -> str:
+def _score_label(verdict: ComparisonVerdict) -> str:
     return f"{verdict.metric} ({'higher' if verdict.higher_is_better else 'lower'} is better)"
 
 

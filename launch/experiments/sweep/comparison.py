@@ -11,7 +11,7 @@ from gosgd.launch.experiments.report.file_versions import with_file_versions
 from gosgd.launch.experiments.report.page import write_comparison
 from gosgd.launch.experiments.report.run_reader import PlannedRun, RunData, read_all, read_sweep_runs
 from gosgd.launch.experiments.report.target import Target
-from gosgd.launch.experiments.report.verdict import Verdict
+from gosgd.launch.experiments.report.verdict import ComparisonVerdict
 from gosgd.launch.experiments.sweep.folder import LAUNCHABLE_DIR, ListedRun, SweepFolder, is_sweep
 from gosgd.launch.experiments.sweep.runs import JOBS_DIR, State, file_lock
 from gosgd.trainers.data.summary_line import name_list
@@ -34,7 +34,7 @@ def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_change
         folder = SweepFolder(paths[0])
         notes = [*(f"warning: {failure}" for failure in folder.tuning_failures), *_disturbed_trial_notes(folder)]
         runs = read_sweep_runs([_to_planned_run(entry, notes, folder.verdict) for entry in folder.listed_runs()])
-        if folder.verdict and (verdict := Verdict.read(folder.path)):
+        if folder.verdict and (verdict := ComparisonVerdict.read(folder.path)):
             predicted = [row.name for row in (*verdict.rows, *verdict.longer_rows) if row.is_timed_by_prediction]
             runs = [_without_bytes(run) if run.variant in predicted else run for run in runs]
         target = target or folder.target

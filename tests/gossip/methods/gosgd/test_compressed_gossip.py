@@ -407,7 +407,9 @@ def weights_after_mixed_messages(dtype):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16], ids=str)
 def test_batches_of_small_blocks_give_the_weights_of_single_messages(dtype, monkeypatch):
     sizes = []
-    monkeypatch.setattr(modulo_batches, "Batch", lambda blocks: sizes.append(len(blocks)) or modulo.Batch(blocks))
+    monkeypatch.setattr(
+        modulo_batches, "BlockBatch", lambda blocks: sizes.append(len(blocks)) or modulo.BlockBatch(blocks)
+    )
     batched = weights_after_mixed_messages(dtype)
     assert max(sizes) >= 4
     sizes.clear()

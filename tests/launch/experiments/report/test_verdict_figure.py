@@ -3,7 +3,7 @@
 import pytest
 
 from gosgd.launch.experiments.report.latex_table import verdict_latex_table
-from gosgd.launch.experiments.report.verdict import Verdict
+from gosgd.launch.experiments.report.verdict import ComparisonVerdict
 
 
 def row(name, scores, seconds=150, method=None):
@@ -41,7 +41,7 @@ def verdict(**changes):
         ],
         "text": ["8 workers", "GoSGD is best"],
     }
-    return Verdict.model_validate(entries | changes)
+    return ComparisonVerdict.model_validate(entries | changes)
 
 
 @pytest.fixture
