@@ -134,7 +134,8 @@ def measure(name: str, args: Namespace) -> list[Record]:
             "row": run.variant,
             "lr": run.config["optimizer.lr"],
             "at_grid_edge": bool(run.tuning.edges),
-            **{key: run.summary[key] for key in ("loss", "accuracy") if key in run.summary},
+            # Without a search, the sweep evaluates on validation data and then scores the test set.
+            **{key: value for key, value in (run.test_metrics or run.summary).items() if key in ("loss", "accuracy")},
             "validation_losses": {
                 trial.config["optimizer.lr"]: trial.summary.get("loss") for trial in trials if _row(trial) == _row(run)
             },
