@@ -6,6 +6,8 @@ of a long run is worse than the end of a shorter one.
 
 from __future__ import annotations
 
+from typing import Any
+
 import matplotlib.figure
 from matplotlib.ticker import LogLocator, NullFormatter, PercentFormatter
 
@@ -15,7 +17,6 @@ from gosgd.launch.output import metric_format, number
 from gosgd.utils.durations import format_duration
 
 _WINNER, _BASELINE, _OTHER = "#0072b2", "#d55e00", "#6b7480"
-_MARKERS = "s^vDP<>X"
 _LOG_TIME_MIN_RATIO = 5
 
 
@@ -23,7 +24,7 @@ def plot_verdict(verdict: ComparisonVerdict) -> Figure:
     """Draw the ranking and, beside it, the longer runs of the baselines if there are any."""
     num_panels = 2 if verdict.longer_rows else 1
     figure = matplotlib.figure.Figure(figsize=(11, max(3.2, 1.2 + 0.3 * len(verdict.rows))))
-    panels = figure.subplots(1, num_panels, squeeze=False)[0]
+    panels = figure.subplots(1, num_panels, squeeze=False, width_ratios=[2, 3][:num_panels])[0]
     _draw_ranking(panels[0], verdict)
     if verdict.longer_rows:
         _draw_longer_runs(panels[1], verdict)
@@ -43,7 +44,7 @@ def _draw_ranking(axis: Axes, verdict: ComparisonVerdict) -> None:
         label.set(color=_color(row, verdict), fontweight="bold" if row is verdict.winner else "normal")
     axis.set_ylim(len(rows) - 0.5, -0.5)
     left, right = axis.get_xlim()
-    axis.set_xlim(left, right + 0.17 * (right - left))  # room for the numbers
+    axis.set_xlim(left, right + 0.22 * (right - left))  # room for the numbers
     axis.set_xlabel(f"{_score_label(verdict)} after {format_duration(verdict.budget_seconds)}")
     if verdict.metric.endswith("accuracy"):
         axis.xaxis.set_major_formatter(PercentFormatter(1.0))
@@ -56,22 +57,29 @@ def _draw_longer_runs(axis: Axes, verdict: ComparisonVerdict) -> None:
     axis.plot(1, winner.score, "o", markersize=7, color=_WINNER, label=winner.name)
     methods = dict.fromkeys(row.method for row in verdict.ranked(verdict.longer_rows))
     best_method = next((row.method for row in verdict.longer_rows if row.name == verdict.baseline), next(iter(methods)))
-    for index, method in enumerate(methods):
+
+    def draw_method(method: str, label: str | None, same_rank: bool = False, **style: Any) -> None:
         rows = [row for row in (*verdict.rows, *verdict.longer_rows) if row.method == method]
-        times, scores = zip(
-            *sorted((row.simulated_seconds / winner.simulated_seconds, row.score) for row in rows), strict=True
+        points = sorted(
+            ((row.same_rank_seconds if same_rank else None) or row.simulated_seconds, row.score) for row in rows
         )
-        style = {"linewidth": 2} if method == best_method else {"linewidth": 1, "alpha": 0.45}
-        axis.plot(times, scores, marker=_MARKERS[index % len(_MARKERS)], color=_BASELINE, label=method, **style)
+        times = [seconds / winner.simulated_seconds for seconds, _ in points]
+        axis.plot(times, [score for _, score in points], marker="o", color=_BASELINE, label=label, **style)
+
+    draw_method(best_method, best_method, linewidth=2)
+    if any(row.same_rank_seconds for row in verdict.longer_rows if row.method == best_method):
+        draw_method(best_method, "the same, without a higher rank", same_rank=True, linestyle=":", markersize=3)
+    for index, method in enumerate(method for method in methods if method != best_method):
+        draw_method(method, None if index else "other baselines", linewidth=1, markersize=3, alpha=0.3)
     if max(row.simulated_seconds for row in verdict.longer_rows) > _LOG_TIME_MIN_RATIO * winner.simulated_seconds:
         axis.set_xscale("log")
         axis.xaxis.set_major_locator(LogLocator(2))
         axis.xaxis.set_minor_formatter(NullFormatter())
     axis.xaxis.set_major_formatter("{x:g}\N{MULTIPLICATION SIGN}")
-    axis.set(xlabel="training time, relative to the winner's (each point is a whole run)", ylabel=_score_label(verdict))
+    axis.set(xlabel="time relative to the winner; each point is a whole run", ylabel=_score_label(verdict))
     if verdict.metric.endswith("accuracy"):
         axis.yaxis.set_major_formatter(PercentFormatter(1.0))
-    axis.legend()
+    axis.legend(frameon=True, edgecolor="none")
     if verdict.speedup_range is None:
         _set_title(axis, "The baselines with more time")
         return
