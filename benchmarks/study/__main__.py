@@ -16,7 +16,7 @@ from gosgd.launch.experiments.report.run_reader import RunData, read_all
 from gosgd.launch.experiments.sweep.folder import SweepFolder
 from gosgd.utils.errors import UserError
 
-_DIFFERENT_IN_TRIALS = ("optimizer.lr", "seed", "data.held_out", "run.dir", "run.checkpoint_every")
+_DIFFERENT_IN_TRIALS = ("optimizer.lr", "seed", "data.held_out", "run.dir", "run.checkpoint_every", "run.eval_test")
 
 
 def record(folder: Path) -> dict[str, Any]:

@@ -259,7 +259,7 @@ def test_gossip_warns_if_the_workers_end_with_different_loads(start):
 @pytest.mark.slow
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
 def test_a_load_also_replaces_the_master_weights_of_bfloat16(start, device):
-    team = start(DILOCO | {"compress": "sign"}, device=device, dtype=torch.bfloat16)
+    team = start(DILOCO | {"compress": "sign", "allow": ["low_precision_weights"]}, device=device, dtype=torch.bfloat16)
     team.ask("train", 20, 1.0, "perturb_and_restore")
     team.ask("load_state_dict", 1)
     team.ask("train", 12, 0.0)
