@@ -154,9 +154,14 @@ class ForkServer:
         """Kill the fork server. The processes that it has started are not affected."""
         if self.pid is not None:
             self._socket.close()
+            _set_child_subreaper(True)  # to wait for the second server too, which is in the first one's process group
             with contextlib.suppress(ProcessLookupError, ChildProcessError):
                 os.kill(self.pid, signal.SIGKILL)
                 os.waitpid(self.pid, 0)
+                os.killpg(self.pid, signal.SIGKILL)
+                while True:
+                    os.waitpid(-self.pid, 0)
+            _set_child_subreaper(False)
             self.pid = None
 
     def _request_fork(self, spec: ProcessSpec) -> int | None:

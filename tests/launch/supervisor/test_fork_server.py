@@ -354,3 +354,12 @@ def test_sys_path_has_user_modules_between_stdlib_and_site_packages(tmp_path, mo
     monkeypatch.setattr(sys, "path", ["/own", "/apps/site-packages", *library, "/x/site-packages"])
     add_working_directory_to_path()
     assert sys.path == ["/own", *library, str(tmp_path), "/apps/site-packages", "/x/site-packages"]
+
+
+@pytest.mark.slow
+def test_closing_waits_for_the_server_that_has_imported_libraries(tmp_path):
+    with ForkServer() as server:
+        group, server.libraries = server.pid, ["colorsys"]
+        os.waitpid(server.start(ProcessSpec("short", "colorsys", [], {}, tmp_path / "out", tmp_path / "err")), 0)
+    with pytest.raises(ProcessLookupError):
+        os.killpg(group, 0)
