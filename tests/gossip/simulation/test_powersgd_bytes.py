@@ -63,8 +63,8 @@ def test_the_bytes_for_gpt2_are_those_of_the_hook(dtype, rank, tmp_path):
 @pytest.mark.slow
 def test_the_advised_rank_fills_half_a_step(tmp_path):
     run = job(tmp_path, 32, "{method: none}")
-    link, advised = recommend(run, SimulateConfig.of(**CLUSTER), None, 100e6, has_data=True)
-    assert advised.exchange.compress["rank"] == 48
+    link, _ = recommend(run, SimulateConfig.of(**CLUSTER), None, 100e6, has_data=True)
+    assert "name: powersgd, rank: 48," in str(link["advice"])
     seconds = [2 * 31 / 32 * bytes_of_the_hook(rank, torch.float32) / 2 / 100e6 for rank in (48, 64)]
     assert seconds[0] < 0.5 < seconds[1]
     link, _ = recommend(run, SimulateConfig.of(**CLUSTER | {"model_shapes": None}), None, 100e6, has_data=True)

@@ -167,6 +167,9 @@ def test_unresponsive_host_rejoins_after_its_rank_is_reassigned(host, address):
 @pytest.mark.slow
 def test_incompatible_host_is_rejected_and_job_continues(host, address, monkeypatch, capsys):
     a, b = host("a"), host("b")
+    parts = PARTS.replace("count, 4,", "count, int(os.environ.get('FEATURES', 4)),") + "\nimport os\n"
+    for one in (a, b):
+        (one.folder / "parts.py").write_text(parts)
     a.begin(address, "--workers", "1", "train.steps=1000000", "run.max_workers=2")
     a.trains((0, 0))
 
@@ -185,8 +188,9 @@ def test_incompatible_host_is_rejected_and_job_continues(host, address, monkeypa
     )
     assert "optimizer.lr: got 0.5 on this host and 0.1 in the running job" in refused("optimizer.lr=0.5")
     assert "got 5, expected a divisor of the job's 16 samples per step" in refused("data.batch_size=5")
-    (b.folder / "parts.py").write_text(PARTS.replace("count, 4,", "count, 14,"))
-    assert "got a model with 48 parameters on this host and 32 in the job" in refused()
+    assert "got a model with 48 parameters on this host and 32 in the job" in refused(FEATURES="14")
+    (b.folder / "parts.py").write_text(PARTS)
+    assert "got different code on this host than on the first host of the job, in parts.py" in refused(lines=2)
     (b.folder / "parts.py").unlink()
     of_data, of_model = refused(lines=2).splitlines()
     assert of_data.startswith("gosgd: the job: data: ") and "the job: model: " in of_model
