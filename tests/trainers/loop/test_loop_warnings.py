@@ -37,7 +37,8 @@ def test_a_resume_does_not_hide_a_collapsed_schedule():
 
 
 def test_a_stopped_job_continues_with_the_right_rates_once_its_scheduler_is_attached():
-    settings = "exchange.method=gosgd", "simulate.step_time=[1, 3]", "train.steps=30", "--resume", "auto"
+    # The stop reaches the other worker in real time, so the job must be long enough not to end before that.
+    settings = "exchange.method=gosgd", "simulate.step_time=[1, 3]", "train.steps=1000", "--resume", "auto"
     stopped = train_script("scheduled", *settings, kind="delegating_own", code=2)
     for before, lines in zip(stopped, train_script("scheduled", *settings, kind="delegating"), strict=True):
         assert len(lines) > len(before)
