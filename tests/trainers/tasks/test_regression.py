@@ -127,7 +127,7 @@ def test_custom_task_receives_raw_target_values(y, overrides):
         (X + 0.5, [], 2, "set task.name=regression"),
         ([*X[1:], None], [REGRESSION], 2, "rows.csv:61: column 'y': got '', expected a finite number"),
         ([*X[1:], X.sum()], [REGRESSION], 2, "if this row is a total"),
-        (range(60), [REGRESSION], 2, "'y', which counts the rows"),
+        (range(60), [REGRESSION], 2, "the last column, 'y', counts the rows"),
         (X, [REGRESSION, "data={name: digits}"], 2, "expected numeric targets"),
         (X, [REGRESSION, "data.balanced=true"], 2, "needs classes, but the target is numeric"),
         (X, [REGRESSION, "data.partition={name: dirichlet, alpha: 1}"], 2, "class"),
