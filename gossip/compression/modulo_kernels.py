@@ -160,7 +160,9 @@ def _merge(
     signs, dither = noise.view(2, -1, ROWS, COLUMNS).unbind()
     step = constants.step
     codes = _shifted(words, constants).bitwise_and_(constants.code_mask).float()
-    offsets = _phases(groups, periods, signs, dither, constants).sub_(codes, alpha=step).sub_(constants.half_step)
+    # With `sub_(codes, alpha=step)`, the compiled kernel of one bit width would be reused for another.
+    offsets = _phases(groups, periods, signs, dither, constants).addcmul_(codes, constants.half_step, value=-2)
+    offsets.sub_(constants.half_step)
     offsets.sub_(offsets.round())
     # Quantization explains half a step. The expected excess is the Huber loss of the true difference.
     excess = as_array(offsets.abs().sub_(constants.max_rounding).relu_().sum(1).sum(1, keepdim=True)) / GROUP_SIZE

@@ -193,16 +193,19 @@ def test_modulo_does_not_depend_on_chunks_or_autocast(monkeypatch):
 @pytest.mark.timeout(600)
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
 @pytest.mark.parametrize("bits", [2, 3, 4])
-@pytest.mark.in_ci("2")
+@pytest.mark.in_ci("2", "4")  # they share a compiled kernel
 def test_compiled_modulo_equals_eager(bits, caplog):
     own, sent = nearby_vectors(100_000)
     option = {"name": "modulo", "bits": bits}
     with caplog.at_level("INFO", "gosgd"):
         eager, compiled = (bound(option, own, compile_after=after).encode(sent) for after in (1 << 60, 0))
-        decoded = [bound(option, own, compile_after=after).decode(eager, own) for after in (1 << 60, 0)]
+        receivers = [bound(option, own, compile_after=after) for after in (1 << 60, 0)]
+        decoded = [receiver.decode(eager, own) for receiver in receivers]
     assert [record.message.split()[0] for record in caplog.records if record.name == "gosgd"] == ["compiling"] * 4
     assert (eager[2] == compiled[2]).float().mean() > 0.995
     assert ((decoded[0] - decoded[1]).abs() < 1e-5).float().mean() > 0.995
+    assert receivers[1].distances.mean() == pytest.approx(receivers[0].distances.mean(), rel=1e-3, abs=0)
+    assert receivers[0].distances.mean() > 0
     for mode in torch.no_grad(), torch.autocast("cpu", torch.bfloat16), torch.autocast("cpu", torch.float16):
         with mode, torch.compiler.set_stance("fail_on_recompile"):
             bound(option, own, compile_after=0).encode(sent)
