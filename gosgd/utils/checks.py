@@ -61,6 +61,7 @@ CHECKS = {
     " loaded it in time.",
     "late_start": "A script has begun its first step with weights that the job's initial ones would replace.",
     "model_state": "A checkpoint cannot store or restore a buffer or the result of `get_extra_state`.",
+    "rule_state": "A checkpoint cannot store an attribute that an update rule has changed.",
     "stream_split_twice": "An `IterableDataset` differs between the workers, and gosgd would split it again.",
 }
 """The name of each check, and the situation in which it stops a job."""

@@ -23,7 +23,7 @@ class AsynchronousRule:
     """
 
     def __init__(self, rule: UpdateRule, exchange: Exchange, show: Callable[[str], None]) -> None:
-        self.runner = RuleRunner(rule, exchange.flat, exchange.job, None, show)
+        self.runner = RuleRunner(rule, exchange.flat, exchange.job, None)
         self.on_restore: Callable[[], None] = lambda: None
         self._exchange = exchange
         self._show = show

@@ -55,7 +55,8 @@ class BlockRunner(RuleRunner):
         context: CompressionContext | None,
         seed: int,
     ) -> None:
-        super().__init__(rule, flat, job, neighbours, show, block)
+        super().__init__(rule, flat, job, neighbours, block)
+        self._show = show
         if uses_master_weights(rule, context is not None, flat):
             self._vectors = MasterWeights(flat, block)
         self.queue: BackgroundQueue | None = None

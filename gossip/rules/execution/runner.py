@@ -35,7 +35,6 @@ class RuleRunner:
 
     Args:
         neighbours: communicates with the neighbours in the topology; None for asynchronous methods.
-        show: prints a message for the user.
         block: the elements of the flat vector that the rule sees; by default all.
 
     Attributes:
@@ -49,7 +48,6 @@ class RuleRunner:
         flat: FlatParameters,
         job: Job,
         neighbours: NeighbourExchange | None,
-        show: Callable[[str], None],
         block: slice | None = None,
     ) -> None:
         self._rule = rule
@@ -62,7 +60,7 @@ class RuleRunner:
         self._flat = flat
         self._shard = [f"shard {job.shard.index} of {job.shard.count}"] if job.shard and job.shard.count > 1 else []
         self._neighbours = neighbours
-        self._show = show
+        self._checks = job.checks
         self._identity = Mix(range(job.workers + 1), np.eye(job.workers + 1))
         self._gradient_takes_mix = accepts(rule, "gradient", 4)
         self.hooks_updates = neighbours is not None or self.overrides("gradient")
@@ -72,7 +70,6 @@ class RuleRunner:
         self._call_check: CallCheck | None = None
         self._state: State = {}
         self._attributes: dict[str, object] = {}
-        self._has_warned = False
         self._first_op: Mix | None = None
         self._gradient_step: int | None = None
         self._step = 0
@@ -334,9 +331,7 @@ class RuleRunner:
                 to_tree({name: value})
                 changed[name] = value
             except UserError as error:
-                if not self._has_warned and self._rule.rank == self._block.start == 0:
-                    self._has_warned = True
-                    self._show(f"warning: rule {self._name}: a restart or resume resets self.{name}: {error}")
+                self._checks.fail("rule_state", f"rule {self._name}: a resume would reset self.{name}: {error}")
         return changed
 
 

@@ -177,7 +177,7 @@ def test_the_state_of_a_later_step_is_not_discarded_at_step_0():
         train_with_attributes(1, train_with_attributes(2))
 
 
-def test_warns_of_a_changed_attribute_that_cannot_be_checkpointed(capsys):
+def test_a_changed_attribute_that_cannot_be_checkpointed_stops_the_job_unless_it_is_allowed():
     class Forgetful(gosgd.UpdateRule):
         def exchange(self, weights, state, mix):
             self.last = weights.numpy()
@@ -185,8 +185,10 @@ def test_warns_of_a_changed_attribute_that_cannot_be_checkpointed(capsys):
 
     with gosgd.build("matrix", nn.Linear(2, 2), schedule="ring", rule=Forgetful) as exchange:
         exchange.step()
-        exchange.state_dict()
-    assert "a restart or resume resets self.last: got numpy.ndarray" in capsys.readouterr().err
+        with pytest.raises(ValueError, match=r"(?s)would reset self\.last: got numpy\.ndarray.*add rule_state to"):
+            exchange.state_dict()
+        exchange.job.checks.allow(["rule_state"])
+        assert exchange.state_dict()
 
 
 @pytest.mark.parametrize("rule", [None, Doubles])
