@@ -4,7 +4,7 @@ examples:
   gosgd compare slow_cluster
   gosgd compare job.yaml --hosts 8 --bandwidth 1Gbit/s --step-time 1s --shrink model.width=48 train.steps=150
   gosgd compare job.yaml --seeds 3 --tune optimizer.lr=0.016,0.032,0.064,...
-  gosgd compare job.yaml --methods DDP,GoSGD,easgd
+  gosgd compare job.yaml --methods default,easgd,downpour
 
 Every method trains on this machine for the same simulated time. The same command continues an interrupted comparison.
 The exit code is 1 if a run has failed. See docs/guide/choosing_a_method.md.
@@ -45,7 +45,11 @@ def add_arguments(parser: ArgumentParser) -> None:
         " at its edge; may be repeated",
     )
     parser.add_argument(
-        "--methods", nargs="+", default=[], metavar="NAME", help="the rows to train, or other built-in methods"
+        "--methods",
+        nargs="+",
+        default=[],
+        metavar="NAME",
+        help="the rows to train, or other built-in methods; the name default stands for all the usual rows",
     )
     parser.add_argument(
         "--ignore-changed-files", action="store_true", help="reuse finished runs even if your code or data has changed"

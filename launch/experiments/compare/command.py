@@ -15,7 +15,7 @@ from gosgd.launch.experiments.compare.baseline_search import BaselineSearch
 from gosgd.launch.experiments.compare.probe import probe
 from gosgd.launch.experiments.compare.real_job import RealJob, shrink
 from gosgd.launch.experiments.compare.results import find_winner, has_hardly_learned
-from gosgd.launch.experiments.compare.rows import select_rows
+from gosgd.launch.experiments.compare.rows import DEFAULT, select_rows
 from gosgd.launch.experiments.compare.stages import Stages
 from gosgd.launch.experiments.compare.study import Grid, Study, check_own_files
 from gosgd.launch.experiments.compare.verdict import Findings, make_verdict
@@ -92,7 +92,9 @@ def _train(study: Study, real: RealJob, selected: Sequence[str]) -> Findings:
         raise RunFailedError("; ".join(f"{result.name} {result.outcome.problem}" for result in results))
     winner, tied = find_winner(results, found.initial_score)
     has_learned = not has_hardly_learned(min(results, key=lambda result: result.cost), found.initial_score)
-    findings = Findings(found, real, optimizer_trials, results, winner, tied, has_learned, is_complete=not selected)
+    findings = Findings(
+        found, real, optimizer_trials, results, winner, tied, has_learned, is_complete=DEFAULT in selected
+    )
     baselines = [result for result in results if result.row.is_baseline and result.score is not None]
     if winner.row.is_baseline or not baselines or not has_learned:
         return findings

@@ -19,6 +19,7 @@ from gosgd.launch.experiments.compare.rows import (
     DDP,
     DDP_ACCUMULATION,
     DDP_BF16,
+    DEFAULT,
     DEFAULT_ROWS,
     GOSGD,
     LATE_POWERSGD,
@@ -49,7 +50,7 @@ _KEPT_STEPS = 2 / 3
 
 In the recipe `slow_cluster`, that rank ends with a lower loss than half or twice the rank in the same time.
 """
-_FIRST_COMPRESSED_STEP = 2
+FIRST_COMPRESSED_STEP = 2
 _ASSUMED_WARMUP = 0.1
 """The share of the steps that PyTorch's documentation suggests to train before PowerSGD starts."""
 _MAX_SAMPLED_STEPS = 2000
@@ -117,13 +118,16 @@ class Planner:
         self._own_name = ""
 
     def rows(self, selected: Sequence[str]) -> list[Row]:
-        """Return the selected rows at equal time, or else all that apply to the job and differ from each other."""
+        """Return the selected rows at equal time."""
         method = self.job.config.exchange.method
         self._own_name = METHOD_NAMES.get(method, method.rpartition(":")[2])
         if self._own_name in (*DEFAULT_ROWS, *selected):
             self._own_name += " (as configured)"
-        if selected:
-            return [self.row(self._own_name if name == THIS_JOB else name) for name in selected]
+        rows = self._default_rows() if DEFAULT in selected else []
+        return rows + [self.row(self._own_name if name == THIS_JOB else name) for name in selected if name != DEFAULT]
+
+    def _default_rows(self) -> list[Row]:
+        """Return all rows that apply to the job and differ from each other."""
         rows = [row for row in map(self.row, DEFAULT_ROWS) if self._applies(row)]
         own = self.row(self._own_name)
         *exchanges, own_exchange = (with_values(self.job, row.settings).config.exchange for row in (*rows, own))
@@ -132,7 +136,7 @@ class Planner:
     def _applies(self, row: Row) -> bool:
         conditions: dict[str, bool] = {
             DDP_ACCUMULATION: row.batches > self._gpus,
-            LATE_POWERSGD: self.cluster.has_slow_link and row.powersgd.get("start_step", 0) > _FIRST_COMPRESSED_STEP,
+            LATE_POWERSGD: self.cluster.has_slow_link and row.powersgd.get("start_step", 0) > FIRST_COMPRESSED_STEP,
             ONE_NODE: self.cluster.hosts > 1 and self.cluster.gpus > 1,
         }
         return conditions.get(row.method, True)
@@ -265,12 +269,12 @@ class Planner:
 
     def _timed_for_real_shapes(self, row: Row) -> Row:
         """Time a PowerSGD row with the real model's rank, and with the real job's share of uncompressed steps."""
-        start_step = row.powersgd.get("start_step", _FIRST_COMPRESSED_STEP)
-        share = start_step / self.real_steps if start_step > _FIRST_COMPRESSED_STEP else 0.0
+        start_step = row.powersgd.get("start_step", FIRST_COMPRESSED_STEP)
+        share = start_step / self.real_steps if start_step > FIRST_COMPRESSED_STEP else 0.0
         if row.method == LATE_POWERSGD:
             share = warmup_steps(self.job.config, self.steps) / self.steps
         share = min(1.0, share)
-        fixed_steps = 0.0 if share else _FIRST_COMPRESSED_STEP * min(1, self.steps / self.real_steps)
+        fixed_steps = 0.0 if share else FIRST_COMPRESSED_STEP * min(1, self.steps / self.real_steps)
 
         def with_options(**options: int) -> Settings:
             return row.settings | {"exchange": row.settings["exchange"] | {"compress": row.powersgd | options}}
@@ -287,7 +291,7 @@ class Planner:
             return exact_share * first + (1 - exact_share) * other
 
         step_s = mean(exact.step_s, later.step_s)
-        start_step = max(_FIRST_COMPRESSED_STEP, round(share * timed.steps))
+        start_step = max(FIRST_COMPRESSED_STEP, round(share * timed.steps))
         return replace(
             timed,
             settings=with_options(start_step=start_step) if share else row.settings,

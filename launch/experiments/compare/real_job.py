@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from gosgd.configs.loader import LoadedConfig, validate, with_values
 from gosgd.configs.overrides import apply_override
-from gosgd.launch.experiments.compare.planner import Planner, warmup_steps
+from gosgd.launch.experiments.compare.planner import FIRST_COMPRESSED_STEP, Planner, warmup_steps
 from gosgd.launch.experiments.compare.real_model import RealModel, build_real_model
 from gosgd.launch.experiments.compare.rows import LATE_POWERSGD, ONE_GPU, ONE_NODE, Row, duration_settings
 from gosgd.launch.experiments.sweep.combinations import Settings
@@ -98,7 +98,7 @@ class RealJob:
         if row.powersgd:
             compress = row.powersgd | {"rank": planner.real_rank(row.powersgd["rank"])}
             if row.method == LATE_POWERSGD:
-                compress["start_step"] = max(2, warmup_steps(real, planner.real_steps))
+                compress["start_step"] = max(FIRST_COMPRESSED_STEP, warmup_steps(real, planner.real_steps))
             elif "start_step" in compress:
                 compress["start_step"] = real.exchange.hook_options().start_step
             settings["exchange"] = settings["exchange"] | {"compress": compress}

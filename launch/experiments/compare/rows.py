@@ -21,6 +21,8 @@ WITH_ACCUMULATION = {f"{name} (accumulation)": name for name in (ONE_GPU, ONE_NO
 """The rows that spend a longer budget on a larger batch, and those that spend it on more steps."""
 THIS_JOB = "this job"
 """How `--methods` selects the job's own `exchange`. Its row is named after the method."""
+DEFAULT = "default"
+"""How `--methods` selects the rows that a comparison has without it."""
 BASELINES = (DDP, DDP_BF16, ONE_GPU, ONE_NODE, DDP_ACCUMULATION, POWERSGD, LATE_POWERSGD)
 """The simplest come first, and win a tie."""
 DEFAULT_ROWS = (GOSGD, ASYNC_DILOCO, PERSYN, NO_COMMUNICATION, *BASELINES)
@@ -49,12 +51,12 @@ def select_rows(methods: Sequence[str]) -> list[str]:
         return re.sub(r"[\W_]", "", name.lower())
 
     rows = {method: METHOD_NAMES.get(method, method) for method in METHODS.names()}
-    names = list(dict.fromkeys([*DEFAULT_ROWS, THIS_JOB, *rows.values()]))
+    names = list(dict.fromkeys([DEFAULT, *DEFAULT_ROWS, THIS_JOB, *rows.values()]))
     known = {simplified(word): name for word, name in (rows | _SPELLINGS | {name: name for name in names}).items()}
     for name in methods:
         if simplified(name) not in known:
             raise UserError(f"--methods: got {name}{suggestion(name, names)}, expected some of {', '.join(names)}")
-    return list(dict.fromkeys(known[simplified(name)] for name in methods))
+    return list(dict.fromkeys(known[simplified(name)] for name in methods)) or [DEFAULT]
 
 
 def duration_settings(job: RunConfig, steps: int) -> Settings:

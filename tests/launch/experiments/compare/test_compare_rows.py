@@ -24,7 +24,7 @@ def planner(*overrides, layout=None, **options):
 
 def planned(*overrides, **options):
     made = planner(*overrides, **options)
-    runs = {row.method: with_values(made.job, made.variant(row)) for row in made.rows([])}
+    runs = {row.method: with_values(made.job, made.variant(row)) for row in made.rows(select_rows([]))}
     for loaded in runs.values():
         check_settings(loaded)
     return {name: loaded.config for name, loaded in runs.items()}
@@ -129,6 +129,11 @@ def test_methods_with_a_server_exchange_as_rarely_as_its_link_requires():
     )
     assert (fast.method, fast.settings["exchange"]["tau"]) == ("EASGD", 10)
     assert slow.settings["exchange"]["tau"] > 10 and slow.steps >= 2 / 3 * 200
+
+
+def test_other_methods_can_be_added_to_the_default_rows():
+    rows = planner().rows(select_rows(["default", "easgd", "downpour"]))
+    assert [row.method for row in rows] == [*ROWS, "EASGD", "Downpour"]
 
 
 def test_the_earlier_spellings_select_the_same_rows():
