@@ -50,7 +50,7 @@ def settings(seed: int, sleep_s: float, steps: int) -> dict[str, Any]:
         "optimizer": {"name": "benchmarks.common.sleeping_optimizer:SleepingSGD", "lr": 0.02, "sleep_s": sleep_s},
         "exchange": {"method": "gosgd", "rho": RHO},
         "train": {"steps": steps, "sampling": "independent"},
-        "run": {"log_every": 10, "eval_every": 100, "tensorboard": False},
+        "run": {"log_every": 10, "eval_every": 100, "checkpoint_every": 0, "tensorboard": False},
     }
 
 

@@ -83,7 +83,7 @@ def job(exchange: Settings, workers: int, steps: int) -> Settings:
         "optimizer": {"name": "sgd", "lr": _LEARNING_RATE},
         "exchange": exchange,
         "train": {"steps": steps, "sampling": "independent"},
-        "run": {"workers": workers, "log_every": 1},
+        "run": {"workers": workers, "log_every": 1, "checkpoint_every": 0},  # simulated time has no such pauses
     }
 
 

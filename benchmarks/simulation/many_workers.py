@@ -32,8 +32,14 @@ def command_of(program: str, root: Path, workers: int, steps: int, folder: Path)
         "model": {"name": "mlp", "hidden": [64]},
         "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9},
         "exchange": METHODS[program],
-        "train": {"steps": steps},
-        "run": {"dir": str(folder / "run"), "device": "cpu", "eval_every": 64, "tensorboard": False},
+        "train": {"steps": steps, "sampling": "independent"},
+        "run": {
+            "dir": str(folder / "run"),
+            "device": "cpu",
+            "eval_every": 64,
+            "checkpoint_every": 0,  # the plain loop saves none
+            "tensorboard": False,
+        },
         "simulate": {"step_time": 0.1, "jitter": 0.7, "bandwidth": "1Gbit/s"},
     }
     (folder / "job.yaml").write_text(json.dumps(job))

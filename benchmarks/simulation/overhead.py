@@ -28,7 +28,8 @@ def main(arguments: list[str] | None = None) -> None:
     add("--steps", type=command_line.COUNT, default=100, help="local steps of each worker")
     add("--pairs", type=command_line.COUNT, default=3, help="pairs of jobs for each method")
     given, machine = command_line.begin(command, arguments, methods="gosgd", workers=2, steps=5, pairs=1)
-    base = recipe("digits") | {"train": {"steps": given.steps}, "run": {"workers": given.workers}}
+    base = recipe("digits") | {"run": {"workers": given.workers, "checkpoint_every": 0}}
+    base["train"]["steps"] = given.steps
     base["optimizer"]["lr"] = 0.01  # with server_lr 1, Downpour adds up the updates of all workers
     results = {}
     for method in given.methods.split(","):

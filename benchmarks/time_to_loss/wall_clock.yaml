@@ -2,7 +2,7 @@
 base: job.yaml
 data: {context: 64, held_out: test}
 model: {width: 128}
-run: {workers: 4, eval_every: 0}
+run: {workers: 4, eval_every: 0, checkpoint_every: 0}  # torchft's job saves no checkpoints either
 simulate: {step_time: 400ms, model_size: null, bandwidth: 1.2Mbit/s, latency: 0}
 sweep:
   seed: [10, 11, 12]
