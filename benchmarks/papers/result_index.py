@@ -31,7 +31,10 @@ paper. It can show the ranking of methods early in training, but it cannot confi
 _ABOUT_THE_COMMANDS = """## Run the experiments
 
 Run the command above a table in a checkout, with the data sets in `DIR`. It writes to `runs/thesis`, and
-`--scale paper` selects the paper's size. `--help` explains how to update these pages."""
+`--scale paper` selects the paper's size. `--help` explains how to update these pages.
+
+These commands set `train.sampling: independent`. As in the thesis, each worker then shuffles the whole training set on
+its own, whereas by default the workers divide each epoch among themselves."""
 
 _NOT_REPRODUCED = """## Not reproduced
 
