@@ -1,7 +1,7 @@
 # An image for `gosgd launch kubernetes`; see docs/guide/clusters.md. Build it in a clone of gosgd:
 #   docker build -t registry.example/team/train:1 .
 # torch's wheels bring the libraries of CUDA, and the node provides the driver.
-ARG BASE=python:3.11-slim-bookworm
+ARG BASE=python:3.14-slim-bookworm
 FROM ${BASE}
 
 # torch.compile and Triton need a compiler. Without the verbs libraries, NCCL and UCX silently use TCP on InfiniBand.
@@ -14,8 +14,8 @@ COPY constraints.txt /opt/gosgd/
 # The default build needs a recent driver. For an older one, give the index of an older CUDA version. Such an index may
 # lack the pinned versions of torch's dependencies, so only the next layer applies those.
 ARG TORCH_INDEX_URL=
-RUN pip install --no-cache-dir ${TORCH_INDEX_URL:+--index-url "$TORCH_INDEX_URL"} \
-    "$(grep '^torch==' /opt/gosgd/constraints.txt)"
+RUN grep '^torch==' /opt/gosgd/constraints.txt > /opt/torch.txt \
+    && pip install --no-cache-dir ${TORCH_INDEX_URL:+--index-url "$TORCH_INDEX_URL"} -r /opt/torch.txt
 
 ARG EXTRAS=cluster,data,demo,plots
 COPY . /opt/gosgd

@@ -1,21 +1,21 @@
 # Two commands do everything on a fresh machine: `make train` and `make test`.
 PYTHON ?= python3
 
-# The versions of the dependencies: pinned, oldest and newest have a file of constraints; unpinned takes what pip finds.
+# The versions of the dependencies: pinned and oldest have a file of constraints; unpinned takes what pip finds.
 VERSIONS ?= pinned
 ifeq ($(VERSIONS),pinned)
 VENV := .venv
 CONSTRAINTS := constraints.txt
-OLDEST_PYTHON := 11
-else ifneq ($(filter oldest newest unpinned,$(VERSIONS)),)
+else ifneq ($(filter oldest unpinned,$(VERSIONS)),)
 VENV := .venv-$(VERSIONS)
-CONSTRAINTS := $(if $(filter unpinned,$(VERSIONS)),,constraints-$(VERSIONS).txt)
-OLDEST_PYTHON := $(if $(filter newest,$(VERSIONS)),11,10)
-# The findings of the linters depend on their own versions and on the type hints of the libraries.
-SELECTION := --deselect tests/test_code_style.py::test_linters_and_the_type_checker_report_nothing
+CONSTRAINTS := $(if $(filter oldest,$(VERSIONS)),constraints-oldest.txt)
 else
-$(error got VERSIONS=$(VERSIONS), expected pinned, oldest, newest or unpinned)
+$(error got VERSIONS=$(VERSIONS), expected pinned, oldest or unpinned)
 endif
+
+# The stand-in for CUDA and the findings of the linters hold for the versions that are pinned for Python 3.14.
+IS_REFERENCE := $(filter pinned-3.14.%,$(VERSIONS)-$(lastword $(shell $(PYTHON) --version)))
+SELECTION := $(if $(IS_REFERENCE),,--deselect tests/test_code_style.py::test_linters_and_the_type_checker_report_nothing)
 
 COMMA := ,
 BIN := $(VENV)/bin
@@ -48,9 +48,8 @@ GPU_TESTS = $(LONGEST_GPU_TESTS) $(filter-out $(LONGEST_GPU_TESTS),$(shell grep 
 test-cuda: cuda-stand-in
 	PYTHONPATH=$(STAND_IN) STANDIN_GPUS=4 GOSGD_TEST_GPU=1 $(BIN)/python $(PYTEST) -m 'gpu $(IN_CI)' $(GPU_TESTS) $(SELECTION)
 
-# The stand-in is written for the pinned version of torch.
 test-all: IN_CI :=
-test-all: test test-slow $(if $(filter pinned,$(VERSIONS)),test-cuda)
+test-all: test test-slow $(if $(IS_REFERENCE),test-cuda)
 
 cuda-stand-in: $(VENV)/.dev
 	$(MAKE) --no-print-directory --directory tests/cuda_stand_in PYTHON=$(CURDIR)/$(BIN)/python BUILD=$(STAND_IN)
@@ -78,13 +77,13 @@ docs: $(VENV)/.dev
 
 # Each environment contains those above it, and takes one call of pip. pip would compile every module on one core:
 # compileall uses all cores, and leaves out the libraries' own tests and the hundreds of models of transformers.
-# It fails on modules for newer versions of Python, which are never imported.
+# It fails on modules for other versions of Python, which are never imported.
 $(VENV)/.demo: EXTRAS := demo
 $(VENV)/.dev: EXTRAS := demo,dev
 $(VENV)/.ci: EXTRAS := demo,dev,ci
 $(VENV)/.demo $(VENV)/.dev $(VENV)/.ci: setup.py pyproject.toml $(CONSTRAINTS)
 	test -x $(BIN)/pip || { \
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, $(OLDEST_PYTHON)) and "Python 3.$(OLDEST_PYTHON) is needed: add PYTHON=python3.$(OLDEST_PYTHON)")' \
+	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Python 3.14 or newer is needed: add PYTHON=python3.14")' \
 	&& $(PYTHON) -m venv $(VENV); }
 	$(INSTALL) --no-compile --editable '.[$(EXTRAS)]'
 	$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests/|/transformers/models/(?!auto/)' $(VENV)/lib || true

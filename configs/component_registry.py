@@ -1,18 +1,14 @@
 """Registries that map component names in YAML to implementations and option classes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Any, ClassVar, Generic, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, get_args
 
 from pydantic import BaseModel, ConfigDict, Discriminator, Tag, create_model
 
 from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_callable, import_object, signature
 from gosgd.utils.errors import UserError, suggestion
-
-Component = TypeVar("Component")
 
 # pydantic union tag for classes that users select by import path. The colon prevents a clash with built-in names.
 CUSTOM_TAG = "package.module:name"
@@ -39,7 +35,7 @@ class Custom(BaseModel):
         return {name: value for name, value in (self.model_extra or {}).items() if name != self.key}
 
 
-class Registry(Generic[Component]):
+class Registry[Component]:
     """Maps the names of one kind of component, such as models or optimizers, to implementations and `Config` classes.
 
     Args:

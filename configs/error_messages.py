@@ -1,7 +1,5 @@
 """Error messages for invalid configurations, built from pydantic's validation errors."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, NamedTuple, TypeGuard, Union, get_args, get_origin

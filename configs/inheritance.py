@@ -1,7 +1,5 @@
 """Merges one configuration over another, for the YAML key `extends` and for the runs of a hyperparameter sweep."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

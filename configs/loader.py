@@ -1,13 +1,11 @@
 """Loads YAML files and bundled recipes, applies overrides, validates them, and dumps configurations to YAML."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import yaml
 from pydantic import ValidationError
@@ -25,8 +23,6 @@ from gosgd.configs.yaml_document import MAX_BYTES, SCALAR_RESOLVERS, TAG_PREFIX,
 from gosgd.utils.errors import ConfigError, clip, describe, dotted, suggestion
 from gosgd.utils.secret_options import remember_secrets
 
-Schema = TypeVar("Schema", bound=Config)
-
 RECIPES = Path(__file__).parent
 RESOLVED_CONFIG_FILE = "config.resolved.yaml"
 """File name of a run's fully resolved configuration. `${...}` in this file is always treated as plain text."""
@@ -35,7 +31,7 @@ _RESOLVED_HEADER = "# References are resolved: while this is the first line, ${.
 
 
 @dataclass(frozen=True)
-class LoadedConfig(Generic[Schema]):
+class LoadedConfig[Schema: Config]:
     """A validated configuration, with the path and text of the YAML file that it was loaded from.
 
     Attributes:
@@ -74,7 +70,7 @@ def recipe_path(name: str) -> Path:
     return RECIPES / f"{name}.yaml"
 
 
-def load(
+def load[Schema: Config](
     source: str | Path, overrides: Sequence[str], schema: type[Schema], *, known: Mapping[str, Any] | None = None
 ) -> LoadedConfig[Schema]:
     """Read a configuration, apply the overrides, resolve `${a.b}` references to other keys, and validate it.
@@ -143,7 +139,7 @@ def _merge_with_base(path: Path, document: Document, schema: type[Config], exten
     return merge_documents(base_document, document)
 
 
-def validate(
+def validate[Schema: Config](
     path: Path, text: str, document: Document, schema: type[Schema], known: Mapping[str, Any] | None = None
 ) -> LoadedConfig[Schema]:
     """Substitute `${a.b}` references and validate the result. Raises `ConfigError` if it does not match the schema."""
@@ -166,7 +162,7 @@ def validate(
     return LoadedConfig(config, path, text, data, locations, warnings=warnings, document=document.copy())
 
 
-def with_values(loaded: LoadedConfig[Schema], values: Mapping[str, Any]) -> LoadedConfig[Schema]:
+def with_values[Schema: Config](loaded: LoadedConfig[Schema], values: Mapping[str, Any]) -> LoadedConfig[Schema]:
     """Return the configuration with other values for some dotted keys. References to these keys follow them."""
     document, schema = loaded.document.copy(), type(loaded.config)
     for key, value in values.items():
@@ -247,7 +243,7 @@ def _read_source(source: str | Path) -> tuple[Path, bytes]:
             path = recipe_path(name)
         with path.open("rb") as file:
             raw_bytes = file.read(MAX_BYTES + 1)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         if name in bundled_sweeps():
             raise ConfigError(
                 f"got {name}, which is a sweep, expected a single job; run it with `gosgd sweep {name}`"

@@ -1,7 +1,5 @@
 """Overrides of a configuration on the command line: `a.b.c=value`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import BaseModel

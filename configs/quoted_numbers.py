@@ -1,7 +1,5 @@
 """Converts quoted numbers, as templates write them, for the keys that take a number but no text."""
 
-from __future__ import annotations
-
 import json
 import re
 import types

@@ -4,8 +4,6 @@ This does not use OmegaConf, because text such as a prompt template may contain 
 reference may name a key that only has its default in the schema.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import re

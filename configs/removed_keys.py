@@ -1,7 +1,5 @@
 """Reads the configurations that earlier releases have stored with keys that no longer exist."""
 
-from __future__ import annotations
-
 from typing import Any
 
 REMOVED_EXCHANGE_KEYS = {

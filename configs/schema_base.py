@@ -1,11 +1,8 @@
 """Base class of all configuration sections."""
 
-from __future__ import annotations
-
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
-from typing_extensions import Self
 
 from gosgd.configs.error_messages import collect_problems
 from gosgd.utils.errors import UserError

@@ -5,8 +5,6 @@ placeholders to their values. They are random, so they tell nothing about the va
 to another folder cannot pick up a wrong one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets
@@ -72,7 +70,7 @@ def _placeholder(secret: Secret) -> str:
 def _read(path: Path) -> dict[str, Secret]:
     try:
         values = json.loads(path.read_text())
-    except (OSError, ValueError):  # it was not shared with this user; `check_revealed` reports what a job lacks
+    except OSError, ValueError:  # it was not shared with this user; `check_revealed` reports what a job lacks
         return {}
     return values if isinstance(values, dict) else {}
 

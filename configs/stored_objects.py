@@ -3,12 +3,10 @@
 A configuration refers to such an object as `gosgd.objects:NAME`. Its files are in objects/, next to the configuration
 file. NAME ends with a content hash, so it identifies the same object in every directory.
 
-NAME.cpython-311.pickle    the cloudpickled object, which loads only in the same Python version
+NAME.cpython-314.pickle    the cloudpickled object, which loads only in the same Python version
 NAME.txt                   its source code, for reference
 NAME.npy                   used instead of both files if the object is an array
 """
-
-from __future__ import annotations
 
 import functools
 import pickle
@@ -79,7 +77,8 @@ def load(name: str) -> Any:
     if (file := files.get(".npy") or files.get(PICKLE_SUFFIX)) is None:
         raise UserError(
             f"{min(files.values())} was saved by another Python version than this one"
-            f" ({sys.implementation.cache_tag}); use the version of Python that trained the run"
+            f" ({sys.implementation.cache_tag}); define the object in a module and give its path in the"
+            " configuration, as in model.name=my_module:Net, or pass a model to load_model"
         )
     import numpy as np  # imported lazily to keep CLI startup fast
 

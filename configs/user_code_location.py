@@ -1,7 +1,5 @@
 """Locates errors in user code, and distinguishes user errors from bugs in gosgd."""
 
-from __future__ import annotations
-
 import functools
 import re
 import sysconfig

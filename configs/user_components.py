@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
@@ -69,13 +70,9 @@ def import_callable(kind: str, path: str, expected: str = "a class or function")
     return imported_object
 
 
-def signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Like `inspect.signature`, but tolerates annotations with `TYPE_CHECKING`-only names on Python 3.14+."""
-    if sys.version_info < (3, 14):
-        return inspect.signature(function)
-    from annotationlib import Format  # type: ignore[import-not-found]
-
-    return inspect.signature(function, annotation_format=Format.FORWARDREF)
+def signature(function: Callable[..., Any], follow_wrapped: bool = True) -> inspect.Signature:
+    """Like `inspect.signature`, but tolerates annotations with `TYPE_CHECKING`-only names."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def check_call(kind: str, path: str, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> None:

@@ -5,10 +5,7 @@ Values follow the YAML 1.2 core schema: `true` and `false` are the only booleans
 errors.
 """
 
-from __future__ import annotations
-
 import copy
-import itertools
 import re
 import sys
 from collections.abc import Callable, Iterator
@@ -57,12 +54,13 @@ class Document:
     data: Any = None
     places: dict[KeyPath, str] = field(default_factory=dict)  # source location of each key
     _sort_indices: dict[KeyPath, int] = field(default_factory=dict, init=False, repr=False)
-    _counter: Iterator[int] = field(default_factory=itertools.count, init=False, repr=False, compare=False)
+    _keys_set: int = field(default=0, init=False, repr=False, compare=False)
 
     def set_location(self, path: KeyPath, place: str) -> None:
         """Record where a key was set, such as `run.yaml:3`, and its position, so that errors are listed in order."""
         if path not in self.places:
-            self._sort_indices[path] = next(self._counter)
+            self._sort_indices[path] = self._keys_set
+            self._keys_set += 1
         self.places[path] = place
 
     def copy(self) -> Document:
@@ -135,7 +133,7 @@ class _Loader(yaml.SafeLoader):
         self._document.data = None if node is None else self._build_value(node, at, ())
         return self._document
 
-    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node:
         event: Any = self.peek_event()  # type: ignore[no-untyped-call]
         if getattr(event, "tag", None) is not None:
             raise self._error(event, (), f"got the YAML tag {event.tag!r}, expected a value without a tag")

@@ -11,8 +11,6 @@ On every page, the text between one of these comments and the next `<!-- end -->
 <!-- summary: names -->                   a link to the source of each name
 """
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import pkgutil

@@ -4,8 +4,6 @@ The meaning comes from the docstring of the configuration class (Attributes or A
 field.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import types

@@ -1,7 +1,5 @@
 """The table of which method takes which option. Each cell is the answer of the code that validates a job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -4,8 +4,6 @@ Methods: communication matrix for eight workers, and simulated consensus error w
 on the pre-activations of a small network on scikit-learn digits. All plots are seeded; they take a minute on two cores.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path

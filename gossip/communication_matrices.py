@@ -8,8 +8,6 @@ Each method's options define a schedule that says which mixing operations run at
 communication costs, expected consensus errors and simulations are all derived from that schedule.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Entry points that add weight exchange between workers to any training loop: `attach` and `build`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, overload
 

@@ -1,12 +1,10 @@
 """Detects the period of a communication schedule that is given as a function of the step."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from gosgd.utils.errors import UserError
 
@@ -38,11 +36,8 @@ class ComparableOp(Protocol):
     def is_identity(self) -> bool: ...
 
 
-MixingOpT = TypeVar("MixingOpT", bound=ComparableOp)
-
-
 @dataclass(frozen=True)
-class ExchangeSequence(Generic[MixingOpT]):
+class ExchangeSequence[MixingOpT: ComparableOp]:
     """The exchanges in one period of a schedule, or all inspected exchanges if the schedule is not periodic.
 
     Attributes:
@@ -58,7 +53,7 @@ class ExchangeSequence(Generic[MixingOpT]):
     searched: int | None
 
 
-def exchanges_in_period(
+def exchanges_in_period[MixingOpT: ComparableOp](
     op_at: Callable[[int], MixingOpT | None], steps: Iterable[int], period: int
 ) -> ExchangeSequence[MixingOpT]:
     """Return the exchanges within the first `period` steps. `steps` lists, in order, the steps that may have one."""
@@ -67,7 +62,7 @@ def exchanges_in_period(
     return ExchangeSequence(list(ops.values()), _step_gaps(ops, period + min(ops, default=0)), period, True, None)
 
 
-def detect_period(
+def detect_period[MixingOpT: ComparableOp](
     op_at: Callable[[int], MixingOpT | None], steps: Iterable[int], most_moves: int
 ) -> ExchangeSequence[MixingOpT]:
     """Scan up to `most_moves` mixing operations at the ascending `steps`, and return the shortest repeating cycle."""

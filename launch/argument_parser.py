@@ -1,7 +1,5 @@
 """argparse with short error messages, and arguments that several commands share."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import re

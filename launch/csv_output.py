@@ -1,7 +1,5 @@
 """Writes CSV files that are safe to open in a spreadsheet, one row at a time."""
 
-from __future__ import annotations
-
 import codecs
 import csv
 import io

@@ -3,8 +3,6 @@
 Other gosgd modules are imported lazily, so that their slow import happens after Ctrl-C handling is set up.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Formatting of sizes, numbers, tables and templates, and access to matplotlib, for all commands."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

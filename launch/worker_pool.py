@@ -1,7 +1,5 @@
 """A minimal RPC process pool for measurements, which calls the same method in every process."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal
@@ -12,9 +10,7 @@ from contextlib import contextmanager
 from multiprocessing import forkserver, resource_tracker
 from multiprocessing.connection import Connection, wait
 from types import FrameType
-from typing import Any, cast
-
-from typing_extensions import Self
+from typing import Any, Self, cast
 
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
@@ -82,7 +78,7 @@ class WorkerPool:
                 rank = busy_ranks.pop(ready_conn)
                 try:
                     succeeded, results[rank] = cast(Connection, ready_conn).recv()
-                except (EOFError, OSError):
+                except EOFError, OSError:
                     raise RunFailedError(f"worker process {rank} died") from None
                 if not succeeded and isinstance(results[rank], UserError):
                     raise results[rank]
@@ -145,7 +141,7 @@ def _serve(connection: Connection, factory: Callable[..., Any], rank: int, *argu
         while True:
             method_name, call_args = connection.recv()
             connection.send((True, getattr(instance, method_name)(*call_args)))
-    except (EOFError, BrokenPipeError):
+    except EOFError, BrokenPipeError:
         pass
     except UserError as error:
         connection.send((False, UserError(str(error))))

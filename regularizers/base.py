@@ -4,8 +4,6 @@ A regularizer subclasses `Regularizer` and overrides two methods. `observe` rece
 forward pass and returns whatever the loss needs. `losses` then turns these results into one scalar per layer.
 """
 
-from __future__ import annotations
-
 import contextlib
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence

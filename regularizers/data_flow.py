@@ -5,8 +5,6 @@ pass the tag on to their result; activation functions and matrix products do not
 residual sum, the result gets the tag of the layer that is furthest from the model's input.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

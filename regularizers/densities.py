@@ -1,7 +1,5 @@
 """Log densities of a Gaussian or a two-Gaussian mixture, fitted independently to each feature of a batch."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """The EDM regularizer (Gu et al. 2018), which penalizes the covariance between groups of a layer's units."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import torch

@@ -4,8 +4,6 @@ Compiled code adds to linked lists here. Dynamo guards on the length of a Python
 each block and each pass again.
 """
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

@@ -4,8 +4,6 @@ Computing the loss and its gradient together needs only one pass over the activa
 adds the precomputed gradient to the gradient from the downstream layers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,16 +1,12 @@
 """Helpers to process many layers with one kernel, because launch overhead dominates for small layers on a GPU."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
-
-Item = TypeVar("Item")
 
 BUCKET_ELEMENTS = {"cuda": 1 << 24}
 """Maximum number of activations to concatenate across layers, by device type. CPUs are omitted, because processing one
@@ -22,7 +18,9 @@ def is_worth_bucketing(tensor: Tensor) -> bool:
     return not torch.compiler.is_compiling() and 4 * tensor.numel() <= BUCKET_ELEMENTS.get(tensor.device.type, 0)
 
 
-def make_buckets(items: Iterable[Item], tensor_and_key: Callable[[Item], tuple[Tensor, Hashable]]) -> list[list[Item]]:
+def make_buckets[Item](
+    items: Iterable[Item], tensor_and_key: Callable[[Item], tuple[Tensor, Hashable]]
+) -> list[list[Item]]:
     """Group items into size-limited buckets whose tensors share row count, dtype and device, ready for concatenation.
 
     Args:

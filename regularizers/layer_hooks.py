@@ -4,8 +4,6 @@ The hooks never read a layer's name, and keep their state per layer. Dynamo guar
 identical blocks would otherwise be compiled one by one, and run eagerly beyond its limit of eight recompilations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -3,13 +3,11 @@
 Layers are named as in `model.named_modules()`, so a module that runs twice in a forward pass has only one name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -21,7 +19,6 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.module_names import without_compile_wrappers
 
 Layers = dict[str, nn.Module]
-Result = TypeVar("Result")
 
 
 def linear_layers(model: nn.Module) -> Layers:
@@ -208,7 +205,7 @@ def call(model: nn.Module, inputs: Any) -> Any:
     return model(*args, **kwargs)
 
 
-def try_without_cpu_autocast(run: Callable[[], Result]) -> Result:
+def try_without_cpu_autocast[Result](run: Callable[[], Result]) -> Result:
     """Try a forward pass without CPU autocast, which is very slow on many CPUs. Retry with autocast if that fails."""
     try:
         with torch.autocast("cpu", enabled=False):

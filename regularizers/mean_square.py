@@ -1,7 +1,5 @@
 """Penalty mean(y^2) on pre-activations, a baseline for the other regularizers."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import torch

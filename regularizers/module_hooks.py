@@ -1,19 +1,16 @@
 """Module hooks that `torch.compile` always sees, and that copying, saving and exporting a model leave out."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 _unmarked_constants: list[Callable[..., Any]] = []
 
 
-def assume_constant_result(function: Function) -> Function:
+def assume_constant_result[Function: Callable[..., Any]](function: Function) -> Function:
     """Like `torch.compiler.assume_constant_result`, but deferred to the first hook: importing Dynamo takes a second."""
     _unmarked_constants.append(function)
     return function

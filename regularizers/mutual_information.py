@@ -3,8 +3,6 @@
 A critic network, trained together with the model, estimates it (MINE, Belghazi et al. 2018).
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import torch

@@ -4,8 +4,6 @@ A batch of K pairs (x, t) provides K samples of the joint distribution. The K (K
 other t are samples of the product of the marginals.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Chooses which layers to regularize by default, and where in the forward pass to capture their activations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import nn

@@ -1,7 +1,5 @@
 """Records activations for a regularizer, with support for `torch.compile` and activation checkpointing."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

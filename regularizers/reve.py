@@ -3,8 +3,6 @@
 C is the class label, and Z is the classifier's input projected onto the row space of the classifier's weight matrix.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Literal, NamedTuple
 

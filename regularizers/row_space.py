@@ -1,7 +1,5 @@
 """Computes an orthonormal basis of a weight matrix's row space, and provides a linear layer stored in SVD form."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn import functional

@@ -1,7 +1,5 @@
 """Finds the layers whose output is [seq, batch, ...], for batches whose shape does not tell, because seq = batch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """The SHADE regularizer (Blot's thesis, chapter 4), which clusters each neuron's pre-activations around two means."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Variance constancy loss (Littwin and Wolf 2018): makes a neuron's variance agree between two subsets of a batch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, ClassVar, Literal, NamedTuple
 

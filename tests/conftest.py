@@ -68,8 +68,8 @@ def pytest_configure(config):
 
     Many containers set PYTHONDONTWRITEBYTECODE, so every subprocess would otherwise compile the modules again.
     """
-    for folder in MODULES:
-        compileall.compile_dir(HERE.parent / folder, quiet=1, workers=2)
+    for folder in MODULES:  # in this process, because a pool would start the fork server without its preloaded modules
+        compileall.compile_dir(HERE.parent / folder, quiet=1)
     place = tempfile.mkdtemp(prefix="tests-", dir=tempfile.gettempdir())
     os.environ["TMPDIR"] = place
     os.environ["GOSGD_CACHE_DIR"] = place

@@ -163,11 +163,11 @@ def entries(table):
 def exists(owner, name):
     try:
         pkgutil.resolve_name(f"{owner}.{name}")
-    except (AttributeError, ImportError):
+    except AttributeError, ImportError:
         try:  # instance attributes do not exist on the class, so search its source
             target = pkgutil.resolve_name(owner)
             return not inspect.ismodule(target) and bool(re.search(rf"\b{name}\b", inspect.getsource(target)))
-        except (AttributeError, ImportError, OSError, TypeError):
+        except AttributeError, ImportError, OSError, TypeError:
             return False
     return True
 

@@ -1,13 +1,10 @@
 """Schema of a run's configuration: name, seed, data, model, optimizer, exchange, regularizers, train and run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator, model_validator
 from pydantic_core import PydanticKnownError
-from typing_extensions import Self
 
 from gosgd.configs.component_registry import Custom
 from gosgd.configs.schema_base import Config

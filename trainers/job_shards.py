@@ -1,7 +1,5 @@
 """Job-wide data properties that workers must agree on: epoch length, data shards and held-out sets."""
 
-from __future__ import annotations
-
 import dataclasses
 from statistics import fmean
 from typing import Any

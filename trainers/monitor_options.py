@@ -1,12 +1,9 @@
 """Options for best-model selection and early stopping (`train.monitor`)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
-from typing import Literal
+from typing import Literal, Self
 
 from pydantic import Field, model_validator
-from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
 from gosgd.utils.errors import ConfigError, UserError, suggestion

@@ -1,7 +1,5 @@
 """Loads a run's dataset with the encoding (classes and preprocessing) stored in the run directory."""
 
-from __future__ import annotations
-
 import contextlib
 
 import torch

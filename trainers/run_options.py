@@ -1,7 +1,5 @@
 """Options of the section `run`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field

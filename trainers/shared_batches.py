@@ -1,7 +1,5 @@
 """Connects the batches of the built-in trainer or of a loop to those of the other workers."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 

@@ -1,7 +1,5 @@
 """Runs `gosgd train` on a virtual clock that models the step times and network of a cluster."""
 
-from __future__ import annotations
-
 import torch
 
 from gosgd.gossip.communication.clock import Clock

@@ -1,7 +1,5 @@
 """The built-in training loop, for the data, model, task and optimizer that a YAML file names."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import FrameType
 from typing import cast

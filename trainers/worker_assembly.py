@@ -1,7 +1,5 @@
 """Puts a worker together, in the same way for the built-in trainer and for a user's `loop`."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

@@ -10,19 +10,19 @@ permissions:
 
 jobs:
   tests:
-    name: ${{ matrix.versions }} versions
+    name: ${{ matrix.versions }} versions on Python ${{ matrix.python }}
     strategy:
       fail-fast: false
       matrix:
         include:
           - versions: pinned
-            python: "3.11"
+            python: "3.14"
+          - versions: pinned
+            python: "3.15"
           - versions: oldest
-            python: "3.10"
-          - versions: newest
-            python: "3.11"
+            python: "3.14"
           - versions: unpinned
-            python: "3.13"
+            python: "3.14"
     uses: ./.github/workflows/tests.yml
     with:
       python: ${{ matrix.python }}

@@ -18,9 +18,6 @@ on:
 permissions:
   contents: read
 
-env:
-  GOSGD_TEST_ALL: "1" # a missing program or package is a failure, not a reason to skip tests
-
 jobs:
   tests:
     name: make ${{ matrix.target }} VERSIONS=${{ matrix.versions }}
@@ -34,11 +31,11 @@ jobs:
           {"target": "test", "versions": "pinned"},
           {"target": "test-slow", "versions": "pinned"},
           {"target": "test-cuda", "versions": "pinned"},
-          {"target": "test", "versions": "newest"}]') }}
+          {"target": "test", "versions": "pinned", "python": "3.15"}]') }}
     env:
       VERSIONS: ${{ matrix.versions }}
     container:
-      image: python:${{ inputs.python || '3.11' }}-bookworm
+      image: python:${{ matrix.python || inputs.python || '3.14' }}-bookworm
       # The tests make network namespaces, mount small file systems, and expect that orphaned processes are reaped.
       options: --privileged --init --shm-size=4g
     steps:
@@ -46,8 +43,8 @@ jobs:
         with:
           fetch-depth: 0 # some tests run a released benchmark
       - run: .ci/install-programs
-      - name: Prefer the small builds of torch for the CPU, except in the jobs that test what users get
-        if: matrix.versions == 'pinned' || matrix.versions == 'oldest'
-        run: echo PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu >> "$GITHUB_ENV"
+      - name: Fail instead of skipping a test that lacks a program or package, unless nixl has no build
+        if: (matrix.python || inputs.python) != '3.15'
+        run: echo GOSGD_TEST_ALL=1 >> "$GITHUB_ENV"
       - run: make ci-packages
       - run: make ${{ matrix.target }}

@@ -1,7 +1,5 @@
 """Forms of conversation for the comparison of chat templates. Each text is a word that says what it is."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ tokens are the template's markers. Both results are also checked by their words:
 be in the loss with a marker after them, all other words must not be in it, and no word may be missing.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

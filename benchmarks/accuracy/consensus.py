@@ -5,8 +5,6 @@ with both clocks and both delivery models; all methods at equal messages per wor
 process.
 """
 
-from __future__ import annotations
-
 import resource
 import time
 from typing import Any

@@ -5,8 +5,6 @@ English of Python's manual by two gossip workers with AdamW. They take turns in 
 With one seed, every format gets the same batches.
 """
 
-from __future__ import annotations
-
 import copy
 import statistics
 import sysconfig

@@ -5,8 +5,6 @@ no real worker has. Every variant trains the `cnn` with `qhm`, with eight worker
 a run resumable, and several processes can share the file.
 """
 
-from __future__ import annotations
-
 import statistics
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ The learning rate of each activation is tuned on 2,000 validation images with a 
 FILE.jsonl`, the sweep and its report are kept in the folder FILE.sweep, from which the same command continues.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

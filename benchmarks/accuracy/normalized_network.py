@@ -5,8 +5,6 @@ Each weight is chosen among powers of ten with a separate seed, on the last 5,00
 same seed have the same initial weights, images and batches. `--results` makes the run resumable.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from dataclasses import dataclass

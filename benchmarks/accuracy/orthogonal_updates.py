@@ -6,8 +6,6 @@ Each case is a sweep in simulated time, which tunes on validation data. The same
 interruption.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from argparse import Namespace

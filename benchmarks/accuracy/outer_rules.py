@@ -4,8 +4,6 @@ Four workers run in simulated time, with the period and the bits of a link of 0.
 with the whole batch. All have the same learning rate: a low one, or the best of those that were tried for DDP.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import functools
@@ -31,7 +29,7 @@ from gosgd.trainers.models.cnn import CnnConfig
 from gosgd.trainers.models.gpt import GptConfig
 
 _WORKERS = 4
-_ON_THE_LINK = {"period": 12, "bits": 1}
+_ON_THE_LINK: dict[str, Any] = {"period": 12, "bits": 1}
 RULES = {"plain": {"orthogonalize": False}, "orthogonal": {"orthogonalize": True}}
 _WARM_UP = 0.05
 Batch = tuple[Tensor, Tensor]

@@ -5,8 +5,6 @@
 so that no figure depends on gosgd's own evaluation. The models are downloaded unless they are folders.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -6,8 +6,6 @@ digits with a separate seed, at N = 100 (for 100 and 250) and N = 500 (for 500 a
 resumable.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable
 from typing import Any

@@ -5,8 +5,6 @@ same number of steps for all; activations relu, elu and selu; with and without c
 Each seed holds out a different random fifth. No setting is chosen on held-out rows.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from typing import Any

@@ -6,8 +6,6 @@ With --paired it gets those of gosgd, and neither flips images, so that only a r
 it also runs once without the pretrained weights.
 """
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 from argparse import Namespace

@@ -3,8 +3,6 @@
 The argparse types return strings unchanged where possible, so that the settings in the JSON equal the command line.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """Thesis figures 2.3 and A.1 to A.3, plotted from simulations."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ The worker with the lowest rank evaluates and does not train meanwhile. With a c
 it, so the duration of each evaluation is subtracted from the time.
 """
 
-from __future__ import annotations
-
 import statistics
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs torchrun, or `gosgd train --listen` and `--join`, on hosts with their own network, home and shared memory."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ given probability on their way to OTHER; frames from OTHER reach ONE at once. Th
 means unlimited. Frames larger than the MTU, which segmentation offload produces, pass unchanged.
 """
 
-from __future__ import annotations
-
 import ctypes
 import random
 import select

@@ -1,7 +1,5 @@
 """Emulated hosts: network namespaces on a bridge, with configurable links. Needs root and `ip`."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

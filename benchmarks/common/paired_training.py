@@ -4,8 +4,6 @@ Runs use one thread. Each run draws its batches from its own generator, so varia
 same weights and see the same batches. Results are saved after every run, so an interrupted benchmark continues.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics
@@ -42,7 +40,7 @@ class Results:
         lines = path.read_text().splitlines() if path is not None and path.is_file() else []
         try:
             self.rows: dict[str, Row] = {line["key"]: line for line in map(json.loads, lines)}
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise UserError(
                 f"--results: got {path}, expected runs that this benchmark wrote, or no such file"
             ) from None

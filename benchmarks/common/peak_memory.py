@@ -1,7 +1,5 @@
 """The peak of this process's resident memory, as Linux reports it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reports of the benchmarks: machine, medians with quartiles, tables and JSON."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

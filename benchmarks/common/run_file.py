@@ -1,19 +1,16 @@
 """The file of `--results`, from which a benchmark continues."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Hashable
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from gosgd.utils.errors import UserError
 
 Fields = dict[str, Any]
-Outcome = TypeVar("Outcome")
 
 
-class RunFile(Generic[Outcome]):
+class RunFile[Outcome]:
     """Has a line for each finished run. A line with the machine precedes the timed runs of each command.
 
     Args:
@@ -45,7 +42,7 @@ class RunFile(Generic[Outcome]):
         try:
             for line in path.read_text().splitlines() if path is not None and path.exists() else ():
                 self._take(json.loads(line))
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise UserError(f"got {path} for --results, expected runs of this benchmark; name a new file") from None
 
     def _take(self, line: Fields) -> None:

@@ -1,7 +1,5 @@
 """Job directories of a benchmark's exchanges, and counters that its processes share."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """SGD whose step takes a fixed time, so that workers do not profit from idle processors."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence

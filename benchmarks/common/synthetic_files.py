@@ -3,8 +3,6 @@
 Each class is a bright patch at its own position, with noise.
 """
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A few synthetic images in the folders of ImageNet and Tiny ImageNet, and a small model, to test recipes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

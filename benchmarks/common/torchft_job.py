@@ -1,7 +1,5 @@
 """Real torchft, with time limits that suit the steps of a job."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import socket

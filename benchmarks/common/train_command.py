@@ -1,7 +1,5 @@
 """Runs `gosgd train` as a separate process and reads its run directory."""
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

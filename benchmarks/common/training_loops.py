@@ -1,7 +1,5 @@
 """Models and training loops for the benchmarks of step time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A WireGuard tunnel between emulated hosts. Needs the commands `wireguard-go` and `wg`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

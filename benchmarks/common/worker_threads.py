@@ -1,11 +1,9 @@
 """Runs custom training loops in simulated time, by making the same calls to the clock as `gosgd train`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods import Exchange
@@ -13,10 +11,10 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
 from gosgd.gossip.simulation.options import SimulateConfig
 
-Result = TypeVar("Result")
 
-
-def run_workers(workers: int, train: Callable[[Job], Result], joining: int = 0, **simulate: Any) -> list[Result]:
+def run_workers[Result](
+    workers: int, train: Callable[[Job], Result], joining: int = 0, **simulate: Any
+) -> list[Result]:
     """Call `train` in one thread per rank, and return its results.
 
     Args:

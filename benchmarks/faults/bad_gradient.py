@@ -4,8 +4,6 @@ The accuracy is that of the consensus on the held-out digits, with and without t
 in all checks, including what they add to writing a message, divided by that of the steps, on one worker without a peer.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

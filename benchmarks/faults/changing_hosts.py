@@ -4,8 +4,6 @@ The visiting host departs in turn on SIGTERM and on SIGKILL. A pause is the time
 step. The job runs first without visits, then with them. Steps sleep, so that the workers need little processor time.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from itertools import pairwise

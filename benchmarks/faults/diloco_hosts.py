@@ -4,8 +4,6 @@ Each host has one worker, which trains a byte-level GPT with Muon. Steps sleep, 
 shared processor, and they almost stand still while a host starts its processes.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator

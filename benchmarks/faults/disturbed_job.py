@@ -5,8 +5,6 @@ time. Both jobs run at the same time with launcher, restarts and evaluations. Af
 sleep with other seeds; the accuracy of the disturbed job should lie in their range.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import tempfile

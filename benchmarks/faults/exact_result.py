@@ -4,8 +4,6 @@ A perceptron trains on the digits with AdamW and clipping. It computes in float6
 stands out from the rounding. One worker with its own batches shows what a wrong result looks like.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ The start ends when the worker has built its model and optimizer. The wait for t
 of the first step, less the duration of the second step. The copy is a plain TCP transfer of the size of the weights.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ The model is one weight with a constant gradient, so its value tells how much tr
 which lets the jobs of all methods run side by side.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

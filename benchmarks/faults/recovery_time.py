@@ -5,8 +5,6 @@ sleeps for the rest of its time, so that the workers do not compete for the proc
 processes; the signal hits each rank in turn, at a random moment of a step.
 """
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ A sleep replaces the local step, so that the running workers do not profit from 
 from the control words in shared memory. Averaging over all workers at every step is measured for comparison.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

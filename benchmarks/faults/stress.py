@@ -4,8 +4,6 @@ Counts torn messages, messages merged twice, and audits of the mass that do not 
 (benchmarks.faults.stress_workers) only exchange messages, and restarted ones join.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import tempfile

@@ -4,8 +4,6 @@ Every element of a message contains the identity of the message, so a torn messa
 identities that it merges to its own file, independent of the transport, so a message that was merged twice is detected.
 """
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import os

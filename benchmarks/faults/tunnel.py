@@ -4,8 +4,6 @@ The job begins on host A. B and C join, C leaves and returns, and A is killed. T
 accuracy to compare with. Outside of the tunnel only address resolution should remain, far less than one message.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from benchmarks.common import command_line, network_namespaces, report, wireguard

@@ -6,8 +6,6 @@ to none), `optimizers` (step time of a GPT with Muon relative to AdamW), `balanc
 time relative to `fully_sync`, and the weights after a kill compared with those of one process).
 """
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any
 
@@ -34,7 +32,7 @@ def devices(device: torch.device) -> dict[str, Any]:
     asked = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
     try:
         driver = subprocess.run(asked, capture_output=True, text=True, timeout=30, check=True).stdout.split()[0]
-    except (OSError, subprocess.SubprocessError, IndexError):
+    except OSError, subprocess.SubprocessError, IndexError:
         driver = "unknown"
     about = torch.cuda.get_device_properties(device)
     return {

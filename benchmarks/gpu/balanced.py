@@ -3,8 +3,6 @@
 Worker r uses GPU r mod n. So the sums go through NCCL if there are as many GPUs as workers, and otherwise through gloo.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

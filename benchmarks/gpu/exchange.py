@@ -4,8 +4,6 @@ Each process holds one loop per variant, and all processes run the same variant 
 device.
 """
 
-from __future__ import annotations
-
 import copy
 import statistics
 import time

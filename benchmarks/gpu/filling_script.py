@@ -1,7 +1,5 @@
 """The DDP script of script_memory.py. Each rank writes its peak and its waits to `figures-RANK.json`."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -3,8 +3,6 @@
 Also measures torch's fused SGD on the tensors of a model and on one flat tensor of the same size.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

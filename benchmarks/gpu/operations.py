@@ -4,8 +4,6 @@ The counts do not depend on the machine, so the CUDA emulator can produce them. 
 SHADE's formula runs uncompiled here, which is the worst case; with Triton, each of its calls becomes a few kernels.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ python -m benchmarks.gpu.script_memory --json benchmarks/results/script_memory.j
 It needs two GPUs. On the stand-in for CUDA it also counts the waits of the host in a step.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

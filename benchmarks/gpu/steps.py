@@ -1,7 +1,5 @@
 """Step time of the trainer, the regularizers and the optimizers on a device, relative to plain loops."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Any

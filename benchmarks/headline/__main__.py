@@ -3,8 +3,6 @@
 Four real processes train a small GPT with AdamW. benchmarks/scripts/README.md describes the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import tempfile

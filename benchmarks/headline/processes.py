@@ -1,7 +1,5 @@
 """Runs a trial in real time, with real launchers, kills and links. Only the GPU is replaced, by a sleep."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The training of train.py as a user would rewrite it for one case: with divided batches, torchft, or its DiLoCo."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

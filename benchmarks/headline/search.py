@@ -1,7 +1,5 @@
 """Tunes the rivals, and finds the shortest job of each engine that reaches the loss of torchrun."""
 
-from __future__ import annotations
-
 import bisect
 import functools
 from collections.abc import Callable

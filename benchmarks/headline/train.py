@@ -1,7 +1,5 @@
 """A user's script for torchrun, which trains a small GPT on Python's help texts and saves it as model.pt."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

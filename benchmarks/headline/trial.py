@@ -1,7 +1,5 @@
 """The description of one job, and its outcome."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 KILL_S = 30.0

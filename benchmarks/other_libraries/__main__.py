@@ -12,8 +12,6 @@ virtual environment for each library; without it they are skipped.
 For the columns in `COMPARED` the output states the ratio of gosgd to the best library, whichever is ahead.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time
@@ -125,7 +123,7 @@ def _kept(path: Path) -> dict[str, Any]:
         document["results"]["runs"][KILLED]["200k"]["gosgd"]
     except OSError as error:
         raise UserError(f"--page: got {path}, which cannot be read: {error.strerror}") from None
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise UserError(f"--page: got {path}, expected a JSON of this benchmark with the table of the page") from None
     return dict(document)
 

@@ -1,7 +1,5 @@
 """The compared engines, one row each."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

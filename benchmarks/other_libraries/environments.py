@@ -3,8 +3,6 @@
 torch and numpy have the same versions as in the benchmark itself.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

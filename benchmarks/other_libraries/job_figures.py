@@ -3,8 +3,6 @@
 The loss of a job is the mean training loss over the last `20 M` batches of all workers in order of time.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -3,8 +3,6 @@
 The step log is memory-mapped with one writer per row, so the entries of a killed worker remain.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Starts, monitors and ends the processes of one job."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -13,12 +11,11 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import torch
 from torch import nn
-from typing_extensions import Self
 
 from benchmarks.other_libraries.job_files import DATA, MODEL, StepLog, Steps, Task
 from benchmarks.other_libraries.worker import EXIT, RESULT, STARTED

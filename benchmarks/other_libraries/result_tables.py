@@ -1,7 +1,5 @@
 """Tables of the comparison with other libraries, and the ratios of gosgd to the best of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ the job's folder and logs each step; afterwards it times the engine and a loop w
 named `server` runs the server that some libraries need.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import ctypes

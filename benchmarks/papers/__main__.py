@@ -9,8 +9,6 @@ If a page in --pages has a block from `<!-- NAME -->` to `<!-- end -->`, the res
 Completed runs in --out are not repeated, and interrupted ones continue from their last checkpoint.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -4,8 +4,6 @@ This shares no code with gosgd's simulator, so it also checks it. Instead of dra
 covariance between workers, [M, M]: a local step adds 1 to a diagonal entry, and an exchange K turns C into K C Kᵀ.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from typing import Literal

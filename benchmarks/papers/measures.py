@@ -1,7 +1,5 @@
 """Measures of a run: functions `(folder, summary, task) -> figures` whose results are saved as JSON."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

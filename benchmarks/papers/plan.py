@@ -1,7 +1,5 @@
 """The experiments of docs/results that take hours, in an order that yields the most important results first."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import yaml

@@ -1,7 +1,5 @@
 """Plots of the recipes, in the form used by the papers."""
 
-from __future__ import annotations
-
 import statistics
 import textwrap
 from collections.abc import Callable

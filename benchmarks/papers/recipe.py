@@ -4,8 +4,6 @@ Rows, arms and scales change the job as the variants of a sweep do. A recipe wit
 in the same way.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Iterator, Mapping

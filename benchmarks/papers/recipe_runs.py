@@ -5,8 +5,6 @@ Runs with figures are not trained again. Nor are those in the results of earlier
 which contain a checksum of the settings of each run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

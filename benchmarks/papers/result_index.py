@@ -1,7 +1,5 @@
 """The index of the results: every figure and table of the papers beside our value, and the other pages."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 Both are generated from the recipe and its JSON file, which may have only some of the runs.
 """
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ timings: the host waits for the GPU before the update, after the update, or neve
 below 0.95 or if two differ by more than 10 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 from typing import Any

@@ -1,7 +1,5 @@
 """Gossip with the timing of a busy GPU, for any job of `gosgd train` on a GPU or the CUDA emulator."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

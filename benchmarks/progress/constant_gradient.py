@@ -1,7 +1,5 @@
 """Gossip with a gradient that is always -1 and a learning rate of 1. With DDP, every step adds 1 to each weight."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

@@ -1,7 +1,5 @@
 """The ways in which a training loop and its device share the time of a step."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from itertools import pairwise

@@ -3,8 +3,6 @@
 python -m benchmarks.scripts --json benchmarks/results/scripts.json
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 python -m benchmarks.scripts.collectives --json benchmarks/results/scripts_collectives.json
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

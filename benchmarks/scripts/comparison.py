@@ -1,7 +1,5 @@
 """Collects the jobs of several scripts and launchers in one JSON file, and compares each with that of torchrun."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

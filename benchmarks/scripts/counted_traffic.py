@@ -1,7 +1,5 @@
 """A script for `gosgd run` whose ranks write the bytes per step that they send to other hosts beside gloo's."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

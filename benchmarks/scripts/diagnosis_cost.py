@@ -6,8 +6,6 @@ It is smaller than the noise between two runs, so it is measured inside one: the
 training, which includes the profiler's own, and the CPU time of the thread that reports.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 python -m benchmarks.scripts.four_workers --json benchmarks/results/scripts_four_workers.json
 """
 
-from __future__ import annotations
-
 from benchmarks.common import command_line, report
 from benchmarks.scripts import comparison, training
 from benchmarks.scripts.__main__ import held_out_loss

@@ -3,8 +3,6 @@
 python -m benchmarks.scripts.hangs --json benchmarks/results/scripts_hangs.json
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 python -m benchmarks.scripts.host_traffic --json benchmarks/results/scripts_host_traffic.json
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """Runs an unchanged script with a slow or a killed worker, and reads the time of its steps."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

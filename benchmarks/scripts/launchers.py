@@ -1,7 +1,5 @@
 """Starts a script with torchrun or with `gosgd run`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 python -m benchmarks.scripts.overhead --json benchmarks/results/scripts_overhead.json
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import statistics

@@ -1,7 +1,5 @@
 """A script for `gosgd run` that measures the time of its diagnosis. The arguments are the steps and their sleep."""
 
-from __future__ import annotations
-
 import cProfile
 import json
 import sys

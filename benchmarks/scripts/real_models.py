@@ -3,8 +3,6 @@
 python -m benchmarks.scripts.real_models --json benchmarks/results/scripts_real_models.json
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

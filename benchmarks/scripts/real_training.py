@@ -3,8 +3,6 @@
 The arguments are the model, the steps, and the rows of each rank. Each rank writes its times and its peak of memory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

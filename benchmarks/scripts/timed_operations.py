@@ -1,7 +1,5 @@
 """A script for torchrun that times all-reduces in its steps, or the end of its epochs. Each rank writes a file."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import resource

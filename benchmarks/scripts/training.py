@@ -4,8 +4,6 @@ It trains a small model of the next byte on Python's help texts, and saves it as
 the loss stops falling, so a job that loses samples or updates ends with a higher loss.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Callable

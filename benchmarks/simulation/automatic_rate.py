@@ -4,8 +4,6 @@ Each host is a network namespace with one worker, which sleeps for the simulatio
 CUBIC. Needs root, `ip` and `tc`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

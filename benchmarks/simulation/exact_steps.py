@@ -1,7 +1,5 @@
 """An optimizer for asynchronous jobs whose steps take the simulated times, however long the CPU works on them."""
 
-from __future__ import annotations
-
 import os
 import time
 

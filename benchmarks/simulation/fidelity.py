@@ -3,8 +3,6 @@
 Each real worker has a network namespace whose link is limited in both directions, and sleeps for its step times.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Runs `gosgd train` in forks of the benchmark, so that the import of torch is not part of any measurement."""
 
-from __future__ import annotations
-
 import atexit
 import importlib
 import json

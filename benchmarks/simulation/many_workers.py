@@ -1,7 +1,5 @@
 """Measure the time and memory of whole `gosgd train` commands with many simulated workers, beside a plain loop."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The model gets the nominal bandwidths and no latency. benchmarks/README.md cites the sources.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from benchmarks.common import command_line, report

@@ -4,8 +4,6 @@ Each node is a network namespace whose processes share a limited link, and sleep
 the counter of the node's network interface.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

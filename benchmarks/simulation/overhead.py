@@ -1,7 +1,5 @@
 """Measure the wall-clock time of the recipe `digits` with and without a `simulate` section, in alternating pairs."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

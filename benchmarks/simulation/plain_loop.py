@@ -1,7 +1,5 @@
 """The baseline of `many_workers`: GoSGD in simulated time as a researcher writes it by hand, all in one process."""
 
-from __future__ import annotations
-
 import argparse
 import copy
 import gzip

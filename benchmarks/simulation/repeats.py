@@ -1,7 +1,5 @@
 """Repeat asynchronous jobs with one seed on varying CPUs and under varying load, and count their distinct results."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import tempfile

@@ -3,8 +3,6 @@
 The winner and the baseline that reaches its loss each train with three seeds. Needs root, `ip` and `tc`.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 With --job-seconds, it instead measures what the automatic checkpoints cost a job of two PerSyn workers with AdamW.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -6,8 +6,6 @@ small corpus, so that the libraries are loaded; the peak is the memory above tha
 again, as a worker opens it. Processor time includes all threads of the tokenizer.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -5,8 +5,6 @@ The time is that of `exchange.step()`: it compresses, adds, copies through share
 The cost on a GPU is not measured. It is estimated from the operations of one period and the bytes that they touch.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Time of an evaluation with several synchronous workers relative to one, and its share of the time in the recipes."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import time

@@ -4,8 +4,6 @@ M processes hold one training loop per variant and run the same variant at the s
 one copy of the weights and one lerp from the memory of another process, is measured in between.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import statistics

@@ -4,8 +4,6 @@ Two workers sleep instead of computing, so all CPU time is the exchange's, inclu
 another version of gosgd, set PYTHONPATH=CHECKOUT/src:. and start Python with -P.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Time and memory of one exchange on a graph, beside a handwritten `batch_isend_irecv` with an average."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

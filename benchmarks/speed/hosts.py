@@ -4,8 +4,6 @@ Two processes in separate network namespaces train at the same time; UCX and glo
 socket transfer and a lerp.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import os

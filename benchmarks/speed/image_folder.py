@@ -5,8 +5,6 @@ what the worker and its loader processes have added since; shared pages count on
 in the page cache. The baseline is `in_memory: true`, on the smallest folder.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import io

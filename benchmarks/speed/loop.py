@@ -3,8 +3,6 @@
 Both jobs exist at once and take turns of ten steps, so that changes in the machine's speed affect them equally.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import tempfile
 import time

@@ -4,8 +4,6 @@ Every variant trains in processes of its own. Memory is the private memory of a 
 peak is that of its resident memory during the steps.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ One thread does what a worker does, block by block. Times are processor times, s
 A long job compiles its kernels for `int8` and `modulo`, which are measured beside the uncompiled ones.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each worker has a network namespace with a limited uplink. All arms of a case ru
 Decent-DP need `pip install decent-dp==0.2.3`. The case `streaming` compares the arms of Streaming DiLoCo instead.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

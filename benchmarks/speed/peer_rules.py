@@ -4,8 +4,6 @@ Two workers on one host take turns. They do not compute gradients, so all CPU ti
 copy of the weights per step. Memory is the growth of a worker's peak, without the buffers of its peer.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

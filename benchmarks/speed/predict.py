@@ -3,8 +3,6 @@
 Each measurement has its own process, which first predicts a small table, so that the libraries are loaded.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import tempfile
 import time

@@ -5,8 +5,6 @@ take turns on one thread, whose CPU time is measured. Memory is what autograd st
 averages and parameters.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Processor time per byte that a worker sends, computed from the results of `speed.exchange` and `speed.hosts`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

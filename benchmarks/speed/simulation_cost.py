@@ -4,8 +4,6 @@ Both jobs are a case of the language-model study, and run one after the other. T
 `gosgd train`, from their start to their exit. A job of one step measures the start-up, which flatters a short run.
 """
 
-from __future__ import annotations
-
 import resource
 import tempfile
 from pathlib import Path

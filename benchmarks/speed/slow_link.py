@@ -1,7 +1,5 @@
 """Part of `speed.hosts`: what a slow link adds to a whole `gosgd train` command on four hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -4,8 +4,6 @@ Each worker has a core. After each step the slow worker sleeps four times as lon
 worker leaves resources to the other one, a loop without exchange is slowed in the same way as a baseline.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import time

@@ -1,7 +1,5 @@
 """Baseline for an exchange between hosts: copy, socket transfer and merge without a protocol."""
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -5,8 +5,6 @@ average every ten steps. Each process has a real worker, with its metrics, and a
 random crops, flips and fused SGD. Evaluations and checkpoints are off, and the images are random.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 import tempfile

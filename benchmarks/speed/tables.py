@@ -4,8 +4,6 @@ Each measurement has a process of its own, which first reads a small table, so t
 is the result: the features as float32. pandas reads the same file in the same way, but neither splits nor normalizes.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import tempfile
 import time

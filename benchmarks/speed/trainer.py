@@ -4,8 +4,6 @@ Both train their own model on the same random images with the shape of CIFAR and
 indexes a tensor, runs forward and backward, and steps the fused optimizer.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from pathlib import Path

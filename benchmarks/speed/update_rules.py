@@ -3,8 +3,6 @@
 The traffic is compared with the counter of the loopback interface, so nothing else should use that.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

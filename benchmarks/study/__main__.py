@@ -3,8 +3,6 @@
 This trains nothing. docs/results/language_model.md has the commands of `gosgd compare` that do.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

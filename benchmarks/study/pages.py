@@ -1,7 +1,5 @@
 """Fills the tables of the language-model study, in the manual and in the README, from the stored results."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, NamedTuple

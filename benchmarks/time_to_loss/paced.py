@@ -4,8 +4,6 @@ Each emulated host then has a constant speed, although all share this machine's 
 compression and waiting come on top. `SECONDS,JITTER,SEED` adds the stragglers of a simulated job with that seed.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """Formats the stored results of the wall-clock comparison as Markdown tables."""
 
-from __future__ import annotations
-
 import json
 from statistics import fmean
 from typing import Any

@@ -3,8 +3,6 @@
 The initial weights, the batches and the local steps are those of `gosgd train`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

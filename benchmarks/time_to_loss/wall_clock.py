@@ -3,8 +3,6 @@
 Needs root, `ip`, `tc` and torchft. docs/results/language_model.md has the results and the method.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile
@@ -36,7 +34,7 @@ def on_hosts(run: RunConfig, with_torchft: bool) -> dict[str, Any]:
     other_keys = run.simulate.model_dump(exclude_defaults=True).keys() - {"step_time", "jitter", "bandwidth", "latency"}
     if other_keys or not isinstance(step_s, float) or not isinstance(bytes_per_s, float):
         raise UserError(f"simulate: got {run.simulate}, expected only one step_time, jitter, bandwidth and latency")
-    job = run.model_dump(mode="json") | {"simulate": None}
+    job: dict[str, Any] = run.model_dump(mode="json") | {"simulate": None}
     job["run"]["device"] = "cpu"  # workers on GPUs are spawned, and would not be paced
     trainer = [f"{__package__}.torchft_worker"] if with_torchft else ["gosgd", "train"]
     program = [f"{__package__}.paced", f"{_PACED_SHARE * step_s},{run.simulate.jitter},{run.seed}", *trainer]

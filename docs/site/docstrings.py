@@ -1,7 +1,5 @@
 """Adapts signatures and docstrings to autodoc. Ours are plain text with formulas and indented examples."""
 
-from __future__ import annotations
-
 import inspect
 import re
 

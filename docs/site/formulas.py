@@ -1,7 +1,5 @@
 """Converts formulas to MathML, which browsers render without a script or a font from another host."""
 
-from __future__ import annotations
-
 from docutils import nodes
 from latex2mathml.converter import convert
 from sphinx.application import Sphinx

@@ -1,7 +1,5 @@
 """Makes the sidebar from the lists in docs/README.md, so that a page is listed in one place."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable

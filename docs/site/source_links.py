@@ -1,7 +1,5 @@
 """Lets links to files and folders of the repository lead to pages of the site that show them."""
 
-from __future__ import annotations
-
 import html
 import os
 import re

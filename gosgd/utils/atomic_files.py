@@ -1,7 +1,5 @@
 """Atomic writes and appends of private files, and JSON encoding."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json
@@ -10,12 +8,10 @@ import os
 import secrets
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
-
-Result = TypeVar("Result")
+from typing import Any
 
 
-def write_atomically(
+def write_atomically[Result](
     path: Path, write: Callable[[Path], Result], flush: bool = True, *, replace: bool = True, create_folder: bool = True
 ) -> Result:
     """Call `write` on a temporary file next to `path`, rename that file to `path`, and return the result of `write`.

@@ -1,7 +1,5 @@
 """Human-readable formatting of byte counts."""
 
-from __future__ import annotations
-
 
 def size(count: float) -> str:
     """Format a byte count with three significant digits and a decimal unit, such as `1.17 MB`."""

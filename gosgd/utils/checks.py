@@ -10,8 +10,6 @@ While the built-in trainer or a loop trains, `fail` returns, and the job stops a
 Otherwise it raises `FailedCheckError`. It also returns if the check is allowed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """A `torch.compile` wrapper that falls back to eager execution if compilation fails."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

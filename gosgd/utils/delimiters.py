@@ -3,8 +3,6 @@
 `csv.Sniffer` cannot do this: it is misled by title rows, and takes the comma in `0,5;1,5;0` for the delimiter.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Parses and formats durations, for all options and messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Exceptions for invalid user input, and formatting of keys and values in messages."""
 
-from __future__ import annotations
-
 import difflib
 import errno
 import sys

@@ -3,8 +3,6 @@
 To change a format, bump its version here, convert older versions in the reader, and add a run to tests/formats.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

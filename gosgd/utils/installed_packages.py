@@ -1,7 +1,5 @@
 """Looks up and checks installed package versions, and builds the pip command for optional dependencies."""
 
-from __future__ import annotations
-
 import functools
 import json
 import logging
@@ -14,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 from packaging.version import Version
 
 NEWEST_TESTED_TORCH = "2.16"
-"""The release in constraints-newest.txt. Its patch releases count as tested."""
+"""The newest release in constraints.txt. Its patch releases count as tested."""
 
 
 def installed_version(package: str) -> str | None:

@@ -1,7 +1,5 @@
 """How long torchrun and SLURM wait after their SIGTERM before they kill a job, whatever its grace period is."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

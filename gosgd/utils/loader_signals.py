@@ -5,8 +5,6 @@ cannot protect these processes: torch replaces it, and a spawned one spends seco
 code. A signal mask is inherited, so they start with the stop signals blocked. They exit when their loader does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Names of modules and tensors that do not depend on which modules are wrapped by `torch.compile`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Checked monkey-patching of third-party attributes that may change between library versions."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

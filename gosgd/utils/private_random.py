@@ -3,8 +3,6 @@
 Otherwise, the timing of two threads would decide which numbers go to a rule's stochastic rounding and which to dropout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import zlib

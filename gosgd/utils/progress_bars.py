@@ -1,7 +1,5 @@
 """A progress bar for work that is usually quick, but can take long."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -5,8 +5,6 @@ list of attribute names. A test checks that they exist in the installed librarie
 `tensorboard` also cover `pytorch_lightning` and `tensorboardX`.
 """
 
-from __future__ import annotations
-
 from types import ModuleType
 
 REPLACED = {

@@ -1,7 +1,5 @@
 """Prevents an exception in an optional feature, such as the journal or diagnostics, from crashing the job."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """How often to save by the wall clock, for the workers' checkpoints and the parameter server's snapshots."""
 
-from __future__ import annotations
-
 _MAX_PAUSE_SHARE = 0.02
 """The share of its time for which training may wait for saves, whatever their interval then is."""
 _USUAL_SHARE = 0.01

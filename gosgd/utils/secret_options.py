@@ -4,15 +4,13 @@ A secret is recognized by the name of its option, or by its place in a URL or a 
 those of its job, and then also masks them in free text, such as an error message or a line that a script prints.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, TypeGuard
 
 MASK = "<secret>"
 PLACEHOLDER = re.compile(r"<secret:[0-9a-f]{8}>")
@@ -132,7 +130,7 @@ def _spans_of_secrets(text: str) -> Iterator[tuple[int, int]]:
                 yield value.span(1)
 
 
-def _is_flag(word: Any) -> bool:
+def _is_flag(word: Any) -> TypeGuard[str]:
     return isinstance(word, str) and _FLAG.fullmatch(word) is not None
 
 

@@ -1,7 +1,5 @@
 """Makes the tasks of one SLURM job step the workers of one job, by deriving torchrun's variables from srun's."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

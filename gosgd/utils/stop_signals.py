@@ -1,7 +1,5 @@
 """Signals that trigger a graceful shutdown."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from types import FrameType

@@ -1,7 +1,5 @@
 """Hides communication that outlives a training step from torch's profiler."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

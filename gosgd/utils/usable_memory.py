@@ -1,7 +1,5 @@
 """Host memory limits, memory usage and OOM kill counts, read from /proc and cgroups."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

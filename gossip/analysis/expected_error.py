@@ -8,8 +8,6 @@ nine distinct entries and a step is an affine map of them. General graphs lack t
 gosgd.gossip.analysis.matrix_error tracks the full covariance matrix instead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from fractions import Fraction

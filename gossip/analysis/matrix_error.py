@@ -6,8 +6,6 @@ is the sum of the workers' variances. All values are divided by the parameter co
 Updates are independent of the weights, so a delayed exchange, once applied, gives the same C as a blocking exchange.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

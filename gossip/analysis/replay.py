@@ -5,8 +5,6 @@ is merged, all workers run a collective together, and parameter-server updates f
 order that satisfies these constraints gives the same weights.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter
@@ -213,7 +211,8 @@ class Replay:
             peer_traces = [self._traces[name] for name in event["terms"] if name != row]
             if any(peer_trace.event is not None for peer_trace in peer_traces):
                 return False
-            self._set_row(row, sum(coefficient * self.state[name] for name, coefficient in event["terms"].items()))
+            terms = [coefficient * self.state[name] for name, coefficient in event["terms"].items()]
+            self._set_row(row, sum(terms[1:], terms[0]))
         elif event_type == "end":
             self._end(row, event["vector"])
         else:

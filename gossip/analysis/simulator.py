@@ -5,8 +5,6 @@ the `tick` clock, only one random worker does (thesis 2.4). Messages are merged 
 or at the receiver's next step (`queued` delivery).
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math
@@ -108,7 +106,7 @@ class ActiveWorkers:
         """Sample each active worker with the given probability, and return the sample in random order."""
         dtype = np.float32 if self._worker_by_repeat is None else np.float64
         draws = self._generator.random(self._step_counts[self.rows].shape, dtype=dtype)
-        return self.pairs(np.less(draws, probability))
+        return self.pairs(np.asarray(draws < probability))
 
     def pairs(self, chosen: NDArray[Any]) -> list[RepeatAndWorker]:
         """Convert a mask over the workers that update in this step to shuffled (simulation run, worker) indices."""
@@ -120,7 +118,8 @@ class ActiveWorkers:
             ]
         indices = np.argwhere(chosen)
         indices[:, 1] += self._first_active
-        return self._generator.permutation(indices).tolist() if len(indices) else []
+        shuffled: list[Any] = self._generator.permutation(indices).tolist() if len(indices) else []
+        return shuffled
 
     def filter_active(self, repeat: int, workers: Collection[int]) -> list[int]:
         """Return the subset of `workers` that update in this step, in the simulation run with index `repeat`."""

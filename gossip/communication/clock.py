@@ -1,7 +1,5 @@
 """Clock interface. Training code reports each step and transfer to it, so that simulations can model their duration."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The time at which a stopping worker gives up all its waits."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -3,8 +3,6 @@
 That address is `LOOPBACK` in a job on one machine, and `host_address(...)` in a job on several.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress
@@ -78,7 +76,7 @@ def resolve(host: str) -> str:
     """
     try:
         entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         raise UserError(
             f"got the host {host}, which this host cannot resolve; expected a name or an IP address that all hosts know"
         ) from None

@@ -1,7 +1,5 @@
 """Records where a worker's time goes and to whom it sends, in real and in simulated time."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import defaultdict, deque

@@ -4,8 +4,6 @@ A message needs dozens of operations on short vectors, such as one value per gro
 call overhead, which is several times lower in NumPy. Such code uses only what both libraries have in common.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import ModuleType
 from typing import Any

@@ -1,12 +1,10 @@
 """The interface of compressors, and its in-place form, through which the exchange methods call them."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -16,7 +14,6 @@ from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
 
 Tensors = tuple[Tensor, ...]
-_Shared = TypeVar("_Shared")
 
 
 class Compressor(ABC):
@@ -81,10 +78,10 @@ class Workspace:
     compile_after: int = COMPILE_BREAK_EVEN_NUMEL
     _objects: dict[object, object] = field(default_factory=dict)
 
-    def shared(self, factory: Callable[[Tensor, int | str, int], _Shared]) -> _Shared:
+    def shared[Shared](self, factory: Callable[[Tensor, int | str, int], Shared]) -> Shared:
         if factory not in self._objects:
             self._objects[factory] = factory(self.largest_block, self.seed, self.compile_after)
-        return cast(_Shared, self._objects[factory])
+        return cast(Shared, self._objects[factory])
 
 
 class InPlaceCompressor(Compressor):

@@ -1,7 +1,5 @@
 """Gives a user's compressor the in-place interface, and checks everything that it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

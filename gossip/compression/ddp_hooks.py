@@ -1,6 +1,5 @@
 """Runs PyTorch's DDP communication hooks, counts their all-reduces, and saves and restores their state."""
 
-# Do not use `from __future__ import annotations`: DDP checks a communication hook's annotations at runtime.
 import contextlib
 import dataclasses
 import logging
@@ -55,7 +54,7 @@ class _ModuleHook:
     the order of an all-reduce's sums belong to the final buckets. If DDP's differ, the gradients are copied into those.
     """
 
-    def __init__(self, owner: "GradientCompression", ddp: DistributedDataParallel) -> None:
+    def __init__(self, owner: GradientCompression, ddp: DistributedDataParallel) -> None:
         self._owner, self._options, self.group = owner, owner.options, ddp.process_group
         self.parameters = [parameter for parameter in ddp.parameters() if parameter.requires_grad]
         self._indices = {id(parameter): index for index, parameter in enumerate(self.parameters)}

@@ -1,7 +1,5 @@
 """The option `compress` of `fully_sync`, and the all-reduces that each of its DDP communication hooks issues."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The 16-bit floating-point formats, which round to the nearest value."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import torch

@@ -1,7 +1,5 @@
 """Two-bit quantization of updates, after a rotation that makes them Gaussian."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Round-to-nearest integer quantization, for updates."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import functional

@@ -4,8 +4,6 @@ A group of weights w has the scale s = max |w| / 126, and w is sent as floor(w /
 No operation synchronizes the device or draws from torch's global random generator.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Builds compressors from the option `exchange.compress`."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The bytes of a compressed message for one block: the compressor's tensors, followed by the module buffers."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

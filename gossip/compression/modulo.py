@@ -15,8 +15,6 @@ that it has received. If P is too short, the differences decode to uniform noise
 own values for this group, and uses a longer period itself. No operation synchronizes the device.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Collects the messages of small blocks on a CPU, so that `modulo` writes or merges several in one batch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Weights and phases have the shape [groups, rows, columns], and values per group have the shape [groups, 1].
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Splits a vector into groups of equal size that never span two tensors, whose updates may differ a thousandfold."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Counts the groups of values that a compressor with a range could not decode, and warns if they persist."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -11,8 +11,6 @@ Values have the shape [groups, 8, width], scales [groups, 1, 1] and signs [group
 signs of column i. A negative scale marks a rotated group. No operation synchronizes the host with the GPU.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Cuts a vector into shards that are compressed separately, for the synchronous methods."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 

@@ -1,7 +1,5 @@
 """Scaled sign compression."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

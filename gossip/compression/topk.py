@@ -1,7 +1,5 @@
 """Top-k sparsification."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gosgd.gossip.compression.base import Compressor, Tensors

@@ -1,7 +1,5 @@
 """Writes and merges the compressed messages of a worker, with one compressor for each block of its weights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

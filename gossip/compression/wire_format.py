@@ -1,7 +1,5 @@
 """The compressed messages for all blocks of a model. Their sizes follow from the model's layout alone."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The life cycle of an update rule on a worker that starts, resumes and recovers independently of its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

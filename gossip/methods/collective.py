@@ -1,7 +1,5 @@
 """Base of the exchange methods that use collective operations of torch.distributed."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Detects user-defined subclasses and update rules, whose effect cannot be predicted from the mixing matrices."""
 
-from __future__ import annotations
-
 import inspect
 
 from gosgd.gossip.methods.base import Exchange

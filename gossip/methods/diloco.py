@@ -1,7 +1,5 @@
 """Streaming DiLoCo: the method `matrix` on the complete graph, with the update rule `DiLoCo`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cached_property
 from typing import Annotated, Any, ClassVar, Literal

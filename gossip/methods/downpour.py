@@ -5,8 +5,6 @@ the sum of the updates of worker m since its last push. With the default server_
 M workers' updates. The thesis adds them up, which moves w~ M times as far as one worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from fractions import Fraction

@@ -4,19 +4,16 @@ The elastic update is w_m <- w_m - alpha (w_m - w~) and w~ <- w~ + alpha sum_m (
 values. Workers apply it at the same step (sync) or independently (async).
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from fractions import Fraction
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from pydantic import Field, model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from gosgd.gossip.communication_matrices import CENTER, Elastic, Schedule, ServerMixing, SyncMixing, worker_rows
 from gosgd.gossip.methods.base import METHODS, Exchange, log

@@ -1,7 +1,5 @@
 """Sets up and releases the parts that every `Exchange` shares: transport, weight snapshots and divergence checks."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 
@@ -64,7 +62,7 @@ class ExchangeRuntime:
     ) -> None:
         try:
             self.transport = open_transport()
-        except (ValueError, OSError):
+        except ValueError, OSError:
             if not job.supervised:
                 job.directory.release()
             raise

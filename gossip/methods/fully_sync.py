@@ -4,8 +4,6 @@ Every row of the mixing matrix is (0, 1/M, ..., 1/M): for plain SGD, averaging g
 Floating-point buffers, such as batch-norm statistics, are also averaged at every step.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Builds configs of different exchange methods with equal communication rates, so that they can be compared fairly."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 

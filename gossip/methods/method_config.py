@@ -1,14 +1,11 @@
 """Base class of the options of exchange methods."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, Self
 
 import torch
 from pydantic import Field, model_validator
-from typing_extensions import Self
 
 from gosgd.configs.removed_keys import REMOVED_EXCHANGE_KEYS
 from gosgd.configs.schema_base import Config

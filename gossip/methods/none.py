@@ -1,7 +1,5 @@
 """The baseline without communication: every worker trains an independent model."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from gosgd.gossip.communication.membership.published_weights import consensus_of

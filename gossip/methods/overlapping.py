@@ -1,7 +1,5 @@
 """Base of the synchronous methods with `blocks`, `overlap_steps` and `compress`, and their one exchange path."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """What the options of `persyn`, `matrix` and `diloco` share: how compression and an update rule combine."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Startup and shutdown for asynchronous peer-to-peer exchange methods."""
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ PerSyn is also known as local SGD. At a synchronisation, the workers' rows of th
 Row 0, for the unused central weights, is an identity row, because the zero row in the thesis would erase them.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 from functools import cached_property, lru_cache, partial
 from typing import Any, Literal

@@ -1,14 +1,11 @@
 """The `Exchange` interface for a multi-process worker that uses DDP internally; see replication.py."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Self
 
 from torch.nn.utils import get_total_norm
 from torch.optim import Optimizer
-from typing_extensions import Self
 
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.replication import Replication

@@ -4,11 +4,9 @@ Only the worker's first process joins the job, with an ordinary `Exchange`, and 
 to the other processes. Peers therefore see one worker that sends one copy of the weights, whatever its process count.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -36,8 +34,6 @@ from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
 from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard, are_consecutive, find_shard
 from gosgd.gossip.weights.weight_means import average_in_group
 from gosgd.utils.errors import UserError
-
-Result = TypeVar("Result")
 
 _BROADCAST_ERRORS = (UserError, DivergedError, JobOverError, TimeoutError)
 
@@ -224,7 +220,7 @@ class Replication:
             flat.vector[buffer_slice].copy_(average_in_group(buffers_fp64, self._group, self.shard.count))
             flat.write_back(buffer_slice)
 
-    def share(self, value: Result | None = None) -> Result:
+    def share[Result](self, value: Result | None = None) -> Result:
         """Broadcast `value`, and any weights that the exchange has changed, from this worker's DDP rank 0.
 
         This blocks, but does not synchronize GPUs. `value` must be of a type that `broadcast_plain` accepts.
@@ -268,14 +264,14 @@ class Replication:
             results.append(tensor)
         return results
 
-    def on_first(self, call: Callable[[Exchange], Result]) -> Result:
+    def on_first[Result](self, call: Callable[[Exchange], Result]) -> Result:
         """Run `call(exchange)` on this worker's DDP rank 0, and broadcast its result and any changed weights.
 
         A `UserError`, `DivergedError`, `JobOverError` or `TimeoutError` is re-raised in all processes.
         """
         return self._run_on_first_process(lambda: call(cast(Exchange, self.exchange)), self.share)
 
-    def _run_on_first_process(self, call: Callable[[], Result], send: Callable[[Any], Any]) -> Result:
+    def _run_on_first_process[Result](self, call: Callable[[], Result], send: Callable[[Any], Any]) -> Result:
         try:
             result = call() if self.shard.index == 0 else None
         except _BROADCAST_ERRORS as error:

@@ -1,7 +1,5 @@
 """Base class of the methods that keep central weights on a parameter server."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

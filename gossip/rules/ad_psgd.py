@@ -1,7 +1,5 @@
 """The AD-PSGD rule, in which random pairs of workers average their weights."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gosgd.gossip.rules.base import State

@@ -1,7 +1,5 @@
 """`UpdateRule`, the base class for algorithms that customize a worker's gradients and weight averaging."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, ClassVar, NamedTuple, Protocol
 

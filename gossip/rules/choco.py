@@ -1,7 +1,5 @@
 """CHOCO-SGD with sign compression and with top-k sparsification."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The DiLoCo update rule: local steps with an outer Nesterov optimizer, and optionally a quantized all-reduce."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

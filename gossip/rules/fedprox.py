@@ -1,7 +1,5 @@
 """The FedProx update rule, which adds a proximal term to the local loss."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gosgd.gossip.rules.base import MixFunction, State, UpdateRule

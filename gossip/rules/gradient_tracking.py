@@ -1,7 +1,5 @@
 """The gradient tracking update rule, in which each worker follows an estimate of the global mean gradient."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """`PeerRule`, the base class for asynchronous algorithms that send their own messages."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """The SCAFFOLD update rule, which corrects client drift with control variates."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

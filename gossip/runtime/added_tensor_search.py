@@ -1,7 +1,5 @@
 """Periodically looks for tensors that change during training but are not exchanged, such as newly unfrozen layers."""
 
-from __future__ import annotations
-
 import logging
 
 from torch import Tensor

@@ -4,8 +4,6 @@
 torchrun's rendezvous store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -16,7 +14,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -48,8 +46,6 @@ from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import warn_if_torch_is_untested
 from gosgd.utils.srun import adopt_srun_task, srun_tasks
-
-Result = TypeVar("Result")
 
 SHM_DIR_ENV = "GOSGD_JOB"
 """Environment variable in which the launcher passes the path of the shared-memory directory to its workers."""
@@ -339,7 +335,7 @@ def _resolves(host: str) -> bool:
     return True
 
 
-def _call_store(rank: int, seconds: float, operation: Callable[[], Result]) -> Result:
+def _call_store[Result](rank: int, seconds: float, operation: Callable[[], Result]) -> Result:
     """Run a store operation with a timeout, because an unresponsive store or DNS resolver would block forever."""
     timeout_error = TimeoutError(
         f"worker {rank}: the store at {_master_address()} has not answered within {seconds:.0f} s; check that this"

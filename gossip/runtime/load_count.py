@@ -1,7 +1,5 @@
 """Counts the loads of weights on an asynchronous worker, which tells weights from before and after a load apart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from gosgd.gossip.communication.membership.mailboxes import LoadTag

@@ -4,8 +4,6 @@ A collective in every step would make them wait for each other. Instead each pos
 has loaded weights reads. If all have, none posts again before all have read, because a collective follows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from datetime import timedelta

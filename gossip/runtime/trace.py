@@ -5,8 +5,6 @@ with its initial weights and, on request, every local update. Both are written b
 receiver, so that the trace of a killed sender contains every message that a peer may have merged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

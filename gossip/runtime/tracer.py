@@ -1,7 +1,5 @@
 """Optional tracing of every change to a worker's weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

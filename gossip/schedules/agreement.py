@@ -1,7 +1,5 @@
 """Checks that all workers use the same mixing matrices, because a mismatch would cause a deadlock."""
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Callable, Sequence

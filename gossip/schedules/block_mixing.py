@@ -3,8 +3,6 @@
 A blocking exchange is applied at the step at which it starts, and an unstreamed model is a single block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -5,8 +5,6 @@ a worker sends under two compressed copies in a job of any size. All shards for 
 NCCL runs one round of messages after the other, and each pays the latency.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from abc import ABC, abstractmethod

@@ -8,8 +8,6 @@ Module buffers are also clamped between w and K s. In a running statistic, the i
 steps, so the full correction would overshoot, and could make a variance negative.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads a topology from an edge list, which has one line for each edge of an undirected graph."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -40,7 +38,7 @@ def parse_edge_list(path: Path, lines: Iterable[tuple[int, list[str]]], workers:
             if len(cells) not in (2, 3):
                 raise ValueError
             graph.update(networkx.parse_edgelist(["\0".join(cells)], None, "\0", data=attributes))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise UserError(
                 f"{path}:{number}: got {clip(' '.join(cells), 60)!r}, expected the two nodes of an edge, such as 0 1;"
                 " save a mixing matrix as a .csv or .npy file"

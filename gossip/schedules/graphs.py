@@ -4,8 +4,6 @@ Functions that take only `workers` return one mixing matrix [M, M] or a list of 
 that also take `step` are called for every exchange, like a user-defined topology.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Reads communication matrices from .npy and .csv files, and graphs from edge lists."""
 
-from __future__ import annotations
-
 import csv
 import math
 import re

@@ -1,7 +1,5 @@
 """Computes the convergence rate of a sequence of mixing matrices, and diagnoses why it may not reach consensus."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence
@@ -113,7 +111,7 @@ def _rms_contraction(matrices: Sequence[Matrix]) -> float:
     """
     halves = np.array_split(np.random.default_rng(0).permutation(len(matrices)), 2)
     first_gram, second_gram = (
-        sum(matrices[index].T @ matrices[index] for index in half) / len(half) for half in halves
+        np.asarray(sum(matrices[index].T @ matrices[index] for index in half.tolist()) / len(half)) for half in halves
     )
     eigenvalue_estimates = []
     for fit_half, held_out_half in ((first_gram, second_gram), (second_gram, first_gram)):

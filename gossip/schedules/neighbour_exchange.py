@@ -1,7 +1,5 @@
 """Multiplies the tensors of all workers by a mixing matrix, with torch.distributed and bounded buffers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple

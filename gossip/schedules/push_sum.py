@@ -6,10 +6,7 @@ K preserves the mass-weighted mean of the workers. Each worker divides its updat
 equally in that mean. This is stochastic gradient push (Assran et al. 2019), expressed in its de-biased weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +16,6 @@ from gosgd.utils.errors import UserError
 
 _MIN_MASS = 1e-9
 _NUM_MATRIX_SQUARINGS = 40
-MixingOpT = TypeVar("MixingOpT", bound=MixingOp)
 
 
 class PushSumWeights:
@@ -41,7 +37,7 @@ class PushSumWeights:
     def values(self, values: NDArray[np.float64]) -> None:
         self._values, self.are_equal = values, bool((values == 1).all())
 
-    def advance(self, move: MixingOpT) -> MixingOpT | Mix:
+    def advance[Op: MixingOp](self, move: Op) -> Op | Mix:
         """Update the push-sum weights, and return the row-stochastic operation to apply to the model weights.
 
         A matrix that is not column-stochastic resets them to 1. Raises `UserError` if a push-sum weight vanishes.

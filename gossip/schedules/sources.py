@@ -1,7 +1,5 @@
 """Resolves the `schedule` option to a function that returns the mixing matrix of each exchange."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Validates that a user's matrix is row- or column-stochastic, and converts it to a mixing operation."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Any
@@ -87,7 +85,7 @@ def validate_matrix(given: Any, workers: int, where: str) -> Matrix:
         shapes = f"[{workers + 1}, {workers + 1}] (row 0 for the central variable) or [{workers}, {workers}]"
         raise UserError(f"{where}: got a matrix of shape {list(matrix.shape)}, expected {shapes} for {workers} workers")
     if not np.isfinite(matrix).all() or (matrix < 0).any():
-        row, column = np.argwhere(~(np.isfinite(matrix) & (matrix >= 0)))[0]
+        row, column = np.argwhere(~(np.isfinite(matrix) & (matrix >= 0)))[0].tolist()
         raise UserError(f"{where}: got {matrix[row, column]:g} in row {row}, column {column}, expected 0 or more")
     row_sums, column_sums = matrix.sum(1), matrix.sum(0)
     if all_close_to_one(row_sums):

@@ -4,8 +4,6 @@ A round exchanges each of the N blocks once, with the same matrix. The last bloc
 model would be, and block b is due floor((N - 1 - b) floor(tau) / N) steps earlier. This number is the block's *lead*.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from fractions import Fraction
 

@@ -5,8 +5,6 @@ and checkpointing) happens during a worker's *turn*, which only one worker holds
 of simulated time, so OS scheduling cannot affect the result.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Hashable, Sequence
 

@@ -1,6 +1,5 @@
 """A gather-and-broadcast all-reduce for M workers on one host. It sends 2 M messages, while gloo's ring sends 4 M^2."""
 
-# Do not use `from __future__ import annotations`: DDP checks a communication hook's annotations at runtime.
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """The nodes of a simulated cluster, and the duration of collective operations on them."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection

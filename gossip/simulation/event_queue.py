@@ -1,7 +1,5 @@
 """A discrete-event queue that decides which asynchronous worker runs next. It performs no I/O."""
 
-from __future__ import annotations
-
 import bisect
 import math
 import struct

@@ -5,8 +5,6 @@ earlier in simulated time. `Network.advance` cannot go back in time. So each exc
 uses, and the messages of a later exchange share what is left, by the rule in network.py.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 import math

@@ -9,8 +9,6 @@ A message arrives one latency after its last byte was sent. Inside a node, each 
 latency. An event updates only the connections that share a link with it.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Hashable, Iterable, Sequence

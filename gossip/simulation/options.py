@@ -1,16 +1,13 @@
 """The `simulate` configuration section, and parsers for sizes and bandwidths."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter
 from collections.abc import Iterable
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 
 from pydantic import Field, field_validator, model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
 from gosgd.utils.durations import parse_quantity, parse_seconds

@@ -1,7 +1,5 @@
 """Base class of the simulated clocks for synchronous and asynchronous methods."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The simulated duration of each local step. It depends only on the seed, the rank and the number of the step."""
 
-from __future__ import annotations
-
 import math
 from functools import lru_cache
 from numbers import Real

@@ -1,7 +1,5 @@
 """Simulated time for synchronous methods. Their results do not depend on timing, so workers need no scheduling."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 

@@ -12,8 +12,6 @@ process resumes, its folder no longer exists, so it cannot overwrite the queue w
 # This code runs in every step, and pathlib's overhead would be as large as the system calls themselves.
 # ruff: noqa: PTH104, PTH105, PTH123, PTH208
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -152,7 +150,7 @@ class TurnScheduler:
         try:
             pid = (self._turns_dir / f"{holder}.pid").read_text()
             process_state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return 0.0 if is_dead else _STARTUP_TIMEOUT_S
         if process_state == "Z":  # zombie: the process has exited but has not been reaped yet
             return 0.0

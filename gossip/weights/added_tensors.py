@@ -1,7 +1,5 @@
 """Finds tensors that change during training but are not in `FlatParameters`, such as layers unfrozen later."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Groups parameters into gradient buckets, using DDP's default bucket sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Computes the consensus error (the spread of the workers' weights), exactly or online from received messages."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Detects diverged weights, which are non-finite or so large that merging them would corrupt other workers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from operator import itemgetter

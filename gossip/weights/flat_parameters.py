@@ -3,8 +3,6 @@
 One vector means one copy per message, one `lerp_` per merge and one all_reduce, whatever the number of layers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc
@@ -413,7 +411,7 @@ class FlatParameters:
     def _restore_views(self) -> None:
         try:  # first compare all data pointers in one pass, because this runs on hundreds of tensors after every step
             moved = [store[key].data_ptr() for store, key in self._places] != self._pointers  # type: ignore[union-attr]
-        except (KeyError, AttributeError):
+        except KeyError, AttributeError:
             moved = True
         for view in self._views if moved else ():
             if not view.aliases_flat_vector():

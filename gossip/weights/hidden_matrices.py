@@ -1,7 +1,5 @@
 """Selection of the weight matrices of a model's hidden layers, for Muon and for orthogonal updates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 

@@ -1,7 +1,5 @@
 """Scales the learning rate only during `optimizer.step()`, so that schedulers and checkpoints are unaffected."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Notices when a script loads weights, so that state from before the load does not undo or amplify the change."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

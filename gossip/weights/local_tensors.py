@@ -1,7 +1,5 @@
 """Finds the parameters and buffers that each worker keeps private, as selected by the `exchange.local` patterns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 

@@ -1,7 +1,5 @@
 """Optimizer hooks that run eagerly, so that compiling `optimizer.step()` does not trace their communication code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ optimizers of `torch.optim` treat each tensor separately, so they can update a l
 and only one batch is copied at a time. Any other optimizer may couple its tensors, and needs a copy of all matrices.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Sequence

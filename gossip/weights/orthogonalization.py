@@ -3,8 +3,6 @@
 torch processes one matrix at a time and always uses bfloat16, which most CPUs and older GPUs only emulate.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 

@@ -4,8 +4,6 @@ Shard i of each replica exchanges only with shard i of the other replicas, as a 
 whole model. FSDP2 splits every parameter along its first dimension, so each shard is contiguous.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -4,8 +4,6 @@ None, booleans, strings, integers of 64 bits, finite floats and lists have their
 objects whose key is the type: {"tuple": [...]}, {"dict": [[key, value], ...]}, {"tensor": "name"}.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from typing import Any

@@ -4,8 +4,6 @@ Many torch operations allocate input-sized temporaries: `sum(dtype=)` converts i
 return full-size results, and `reshape` copies non-contiguous tensors. This module applies them chunk by chunk.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Copies and interpolates flat vectors with as few passes over memory as possible."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

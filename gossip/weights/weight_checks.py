@@ -1,7 +1,5 @@
 """Checks that a worker exchanges what it trains, and that its weights are precise enough to be trained."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Detects abrupt changes that a script makes to the parameters outside the optimizer, such as the reset of a layer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

@@ -1,7 +1,5 @@
 """Helpers for averaging weights across workers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """A random sample of the parameters, from which hosts estimate the consensus error without exchanging whole models."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """`gosgd chaos`: runs a job without and with faults and compares them."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 The injector runs in the launcher's monitoring loop, and reads the workers' step counters from shared memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Generates a random fault schedule: single and simultaneous worker kills, suspensions and network partitions."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Literal, NamedTuple

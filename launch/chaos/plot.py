@@ -1,7 +1,5 @@
 """Plot of `gosgd chaos`: throughput over time, with every fault marked."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Results of `gosgd chaos`: a job under faults compared with the same job without faults."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -11,8 +11,6 @@ Analyses for --only:
   information  I(X;T) and I(T;Y) of each layer, information.png
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 

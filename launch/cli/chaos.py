@@ -8,8 +8,6 @@ T is a time such as 30s, 10m or 1.5h. The job runs twice, first without and then
 steps is chosen to fill the duration. The output directory contains chaos.json, chaos.png and both run directories.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 
 from gosgd.launch.argument_parser import add_config_arguments, add_option_with_default, parse_duration

@@ -10,8 +10,6 @@ Every method trains on this machine for the same simulated time. The same comman
 The exit code is 1 if a run has failed. See docs/guide/choosing_a_method.md.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 

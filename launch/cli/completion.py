@@ -9,8 +9,6 @@ New shells then complete commands, options, recipes, files and the keys of key=v
 bash-completion, add `source FILE` to ~/.bashrc. Repeat the command after an update of gosgd.
 """
 
-from __future__ import annotations
-
 from argparse import Action, ArgumentParser, Namespace, _SubParsersAction
 from collections.abc import Iterator
 from pathlib import Path

@@ -9,8 +9,6 @@ examples:
   gosgd consensus --methods ring --rhos 1 --option rule=gosgd:ChocoSign
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 
 from gosgd.launch.argument_parser import add_option_with_default

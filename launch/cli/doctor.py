@@ -8,8 +8,6 @@ Reports versions, devices and shared memory, and tests an exchange, a regularize
 bug reports and contains no user name, host name or secret. Problems are marked with ! and lead to exit code 1.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 
 from gosgd.launch.argument_parser import add_option_with_default, parse_duration

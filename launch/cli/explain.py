@@ -9,8 +9,6 @@ examples:
 With a bandwidth, it starts with a recommended method. That is a rule of thumb; `gosgd compare` trains the candidates.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 from argparse import ArgumentParser, Namespace

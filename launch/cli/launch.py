@@ -10,8 +10,6 @@ examples:
 `gosgd launch slurm --help` and `gosgd launch kubernetes --help` show every option; see docs/guide/clusters.md.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from typing import Any
 

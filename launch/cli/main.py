@@ -3,8 +3,6 @@
 Exit codes: 0 done, 2 invalid input (one or two lines, no traceback), 1 any other failure, 128 + N after signal N.
 """
 
-from __future__ import annotations
-
 import atexit
 import errno
 import os

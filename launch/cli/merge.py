@@ -5,8 +5,6 @@ examples:
   gosgd merge runs/finetune/final merged --dtype bfloat16
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 

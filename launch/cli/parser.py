@@ -1,7 +1,5 @@
 """Builds the command-line parser from the subcommand modules."""
 
-from __future__ import annotations
-
 from argparse import Action, Namespace, _SubParsersAction
 from collections.abc import Sequence
 from itertools import chain

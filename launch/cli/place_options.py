@@ -1,7 +1,5 @@
 """`--listen` and `--join`, which `gosgd train` and `gosgd run` share."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 

@@ -8,8 +8,6 @@ examples:
 The output has one row per sample, in input order. The training data is not needed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -5,8 +5,6 @@ examples:
   gosgd recipes copy digits my_job.yaml
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from argparse import ArgumentParser, Namespace

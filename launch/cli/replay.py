@@ -5,8 +5,6 @@ example:
   gosgd replay traced
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from argparse import ArgumentParser, Namespace

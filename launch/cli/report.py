@@ -11,8 +11,6 @@ written as CSV and LaTeX, and the plots as PNG and PDF, in the directory of the 
 Requires matplotlib (pip install '.[plots]' in a checkout of gosgd).
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 

@@ -6,8 +6,6 @@ examples:
   gosgd train --join 10.0.0.1:29400               on the others
 """
 
-from __future__ import annotations
-
 import time
 from argparse import ArgumentParser, Namespace
 

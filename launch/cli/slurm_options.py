@@ -1,7 +1,5 @@
 """The options for sbatch that `gosgd launch slurm` and `gosgd sweep --slurm` share."""
 
-from __future__ import annotations
-
 import argparse
 import math
 

@@ -12,8 +12,6 @@ The same command continues an interrupted sweep, and trains only the runs that a
 The exit code is 1 if a run has failed or diverged. See docs/guide/sweeps.md.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
 from pathlib import Path

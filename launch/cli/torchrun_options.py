@@ -3,8 +3,6 @@
 On a single node they are translated to gosgd options. A multi-node command runs as `torchrun ... -m gosgd run ...`.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

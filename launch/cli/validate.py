@@ -7,8 +7,6 @@ Loads the data and builds the model, with the same checks as `gosgd train`. To a
 directory, use `gosgd train --dry-run`.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 
 from gosgd.launch.argument_parser import add_config_arguments

@@ -1,7 +1,5 @@
 """Rejects control characters in values that go into a generated script, manifest or command."""
 
-from __future__ import annotations
-
 import re
 
 from gosgd.utils.errors import UserError, clip

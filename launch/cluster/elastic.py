@@ -1,7 +1,5 @@
 """`gosgd launch --elastic`: the first node starts the job with `--listen`, and the other nodes use `--join`."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 from typing import ClassVar

@@ -5,8 +5,6 @@ A restarted Kubernetes pod runs this check first, so that it does not wait for p
     python -m gosgd.launch.cluster.finished_run RUN_DIR CONFIGURATION
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

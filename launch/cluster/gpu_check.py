@@ -4,8 +4,6 @@ SLURM and Kubernetes jobs run this check so that they do not silently train on t
 not always possible: user scripts choose their own device, and sweeps treat a changed config as a different run.
 """
 
-from __future__ import annotations
-
 import sys
 
 from gosgd.gossip.runtime.devices.device_assignment import require_gpu

@@ -1,7 +1,5 @@
 """`gosgd train --hosts a,b,c`: prints the torchrun command for each host, or runs this host's command."""
 
-from __future__ import annotations
-
 import math
 import os
 import re
@@ -116,7 +114,7 @@ def _is_local_host(name: str) -> bool:
     """Return whether `name` resolves to an address of this host, by trying to bind a socket to it."""
     try:
         addresses = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # unknown or invalid name
+    except OSError, UnicodeError:  # unknown or invalid name
         return False
     for family, socket_type, protocol, _, address in addresses:
         with socket.socket(family, socket_type, protocol) as probe_socket:

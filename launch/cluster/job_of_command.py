@@ -1,7 +1,5 @@
 """Builds a `NodeJob` for a YAML file or a script from the arguments of `gosgd launch`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`gosgd launch kubernetes`: checks the options and writes a manifest for kubectl from the template kubernetes.yaml."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

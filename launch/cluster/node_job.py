@@ -4,8 +4,6 @@ Jobs use torchrun's `static` rendezvous if nodes can restart independently, beca
 rely on collectives use `c10d`, which restarts all workers together and reassigns their ranks.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from pathlib import Path

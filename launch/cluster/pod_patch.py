@@ -1,7 +1,5 @@
 """`--pod-patch`: merges cluster-specific settings into the pod templates of a manifest."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Combines gosgd's requests for CPUs, memory and GPUs with the user's `--sbatch` options."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from argparse import Namespace

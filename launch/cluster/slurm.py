@@ -7,8 +7,6 @@ torchrun's own forwarding (`--signals-to-handle`) is not used, because it exits 
 take over 30 s to checkpoint (configurable since torch 2.12).
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import re

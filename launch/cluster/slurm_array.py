@@ -1,7 +1,5 @@
 """Writes the script of a job array from the template slurm_array.sh, with one task for each run of a sweep."""
 
-from __future__ import annotations
-
 import shlex
 from argparse import Namespace
 from collections.abc import Mapping, Sequence

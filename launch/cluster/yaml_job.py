@@ -1,7 +1,5 @@
 """Builds and validates a multi-node job from a YAML configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property

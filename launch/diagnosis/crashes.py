@@ -1,7 +1,5 @@
 """Diagnoses worker crashes: locates segmentation faults, and detects OOM kills and repeated errors."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import signal

@@ -4,8 +4,6 @@ Each rank reports the sequence numbers of the collectives it has started and of 
 Detection compares these numbers, so a slow link or a long evaluation is never mistaken for a deadlock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gosgd.launch.diagnosis.rank_state import Activity, RankState

@@ -1,7 +1,5 @@
 """Warnings that a rank's weights have become NaN or Inf, or differ from those of the other DDP ranks."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Uses PyTorch's flight recorder to find the collective that a process is waiting for."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

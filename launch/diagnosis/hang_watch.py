@@ -1,7 +1,5 @@
 """The supervisor's hang detector: collects all rank states and reports stalls, deadlocks and corrupted weights."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Collects the states of this host's ranks from their reports, from /proc, and from `faulthandler` dumps."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

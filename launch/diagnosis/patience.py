@@ -1,7 +1,5 @@
 """The hang detection timeout and the intervals derived from it."""
 
-from __future__ import annotations
-
 import math
 import os
 from typing import NamedTuple

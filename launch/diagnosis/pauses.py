@@ -1,7 +1,5 @@
 """Detects training stalls and classifies them as compilation, a transfer, a long-running operation or a hang."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

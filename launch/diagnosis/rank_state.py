@@ -1,11 +1,9 @@
 """Per-rank diagnostic state, and the files through which workers and supervisors share it."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -21,7 +19,7 @@ DUMP_SIGNAL = signal.SIGURG
 _STALE_AFTER_S = 5.0
 
 
-class Activity(str, Enum):
+class Activity(StrEnum):
     """What a rank's main thread is currently doing."""
 
     STARTS = "starts"

@@ -4,8 +4,6 @@ It samples the stack once or twice per second, not on every step. If native code
 supervisor requests a dump from `faulthandler`, which also records the stack after a segmentation fault.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import re

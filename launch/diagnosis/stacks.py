@@ -1,9 +1,6 @@
 """Captures Python stacks, parses `faulthandler` dumps, and finds the user's source line in a stack."""
 
-from __future__ import annotations
-
 import functools
-import gc
 import linecache
 import re
 import sys
@@ -52,14 +49,7 @@ def capture_stack(frame: FrameType | None) -> Stack:
 
 def current_stacks() -> dict[int, Stack]:
     """Return the stacks of all threads in this process, keyed by thread ID."""
-    # CPython 3.11 can deadlock if it collects garbage in `_current_frames`.
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        frames = sys._current_frames()
-    finally:
-        if was_enabled:
-            gc.enable()
+    frames = sys._current_frames()
     return {thread: capture_stack(frames.pop(thread)) for thread in list(frames)}  # pop to avoid a reference cycle
 
 

@@ -1,7 +1,5 @@
 """Formats rank states for hang reports. Ranks with the same activity and source location share a line."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

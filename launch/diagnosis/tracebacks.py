@@ -1,7 +1,5 @@
 """Removes gosgd's frames from a script's traceback, so that it looks as it would under torchrun."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import traceback

@@ -1,7 +1,5 @@
 """Tracks which communication operations a process has started and is waiting for, to detect deadlocks."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Sequence

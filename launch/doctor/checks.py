@@ -1,7 +1,5 @@
 """Checks of `gosgd doctor`: versions, machine, devices, shared memory, and short tests in two processes."""
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import importlib.metadata

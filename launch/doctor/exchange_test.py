@@ -1,7 +1,5 @@
 """The tests of `gosgd doctor` in which two processes exchange weights over each transport, and train."""
 
-from __future__ import annotations
-
 import math
 import os
 import statistics

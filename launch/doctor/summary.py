@@ -1,7 +1,5 @@
 """Formats the results of `gosgd doctor` as text or JSON, with the user name and host name redacted."""
 
-from __future__ import annotations
-
 import getpass
 import json
 import re
@@ -61,5 +59,5 @@ def _home_dir() -> str:
 def _user_name() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # in a container, the user may have no passwd entry
+    except KeyError, OSError:  # in a container, the user may have no passwd entry
         return ""

@@ -1,7 +1,5 @@
 """Measures the layers of a run's final model and writes analysis.json and plots (`gosgd analyze`)."""
 
-from __future__ import annotations
-
 import copy
 from argparse import Namespace
 from collections.abc import Iterator, Sequence

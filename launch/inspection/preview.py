@@ -1,7 +1,5 @@
 """Shows the first samples of a data set: decoded tokens, the rows of a table, or the classes of images."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

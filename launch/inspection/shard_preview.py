@@ -1,7 +1,5 @@
 """Previews the size and the class distribution of each worker's data shard."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gosgd.launch.output import number, table

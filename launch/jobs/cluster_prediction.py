@@ -1,7 +1,5 @@
 """Predicts a job's inter-node traffic and step time by simulating its communication, without training."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Builds a joining host's configuration from the running job's configuration and per-host overrides."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import tempfile

@@ -1,7 +1,5 @@
 """Merges a resumed run's stored settings with the new configuration, and reports what changed."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Restores the fitted data preprocessing (the `Encoding`) when a run is resumed."""
 
-from __future__ import annotations
-
 import contextlib
 
 from gosgd.launch.errors import print_message

@@ -1,7 +1,5 @@
 """Hashes a run's code and data files, so that reports average only over runs that used identical files."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

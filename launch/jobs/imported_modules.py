@@ -1,7 +1,5 @@
 """Finds the modules that user code imports by parsing the source, without executing it."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import importlib.util
@@ -100,7 +98,7 @@ def _is_unrelated_library(package: Path) -> bool:
 def _parse_imports(path: Path, package: Sequence[str]) -> list[str]:
     try:
         return imported_names(ast.parse(path.read_bytes()), package)
-    except (OSError, SyntaxError, ValueError):  # the worker reports the error when it imports the file
+    except OSError, SyntaxError, ValueError:  # the worker reports the error when it imports the file
         return []
 
 
@@ -108,7 +106,7 @@ def _find_spec(root_name: str) -> ModuleSpec | None:
     """Return the spec of a top-level module without importing it."""
     try:
         return importlib.util.find_spec(root_name)
-    except (ImportError, ValueError):  # for example, __main__ may have no __spec__
+    except ImportError, ValueError:  # for example, __main__ may have no __spec__
         return None
 
 

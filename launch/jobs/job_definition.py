@@ -4,13 +4,11 @@ A `JobDefinition` holds the command-line arguments. Validating it produces a `Jo
 start the workers, whether for a new job, for joining a running job, or under torchrun.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from gosgd.configs import Config, LoadedConfig
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
@@ -22,8 +20,6 @@ from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec, RestartFallback
 from gosgd.trainers.run_data import store_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
-
-Configuration = TypeVar("Configuration", bound=Config)
 
 _CUDA_ERROR_PATTERN = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCUDA_ERROR_", re.IGNORECASE)
 
@@ -111,7 +107,7 @@ def fallback_to_host_memory(output: Sequence[str], argument: str) -> RestartFall
     return RestartFallback([argument], "with messages in host memory after a CUDA error")
 
 
-def with_run_dir(run: Configuration, directory: str | None) -> Configuration:
+def with_run_dir[Configuration: Config](run: Configuration, directory: str | None) -> Configuration:
     """Return a copy of the configuration with `run.dir` replaced."""
     run_options = dict(run)["run"].model_copy(update={"dir": directory})
     return run.model_copy(update={"run": run_options})

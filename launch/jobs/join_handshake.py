@@ -1,7 +1,5 @@
 """Job metadata that the first host publishes, so that other hosts can check their compatibility."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds the libraries that the user's modules import before any code of the user runs."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from itertools import takewhile
@@ -41,7 +39,7 @@ def _imports_in_order(name: str, visited: set[Path]) -> Iterator[str]:
         visited.add(file)
         try:
             tree = ast.parse(file.read_bytes())
-        except (OSError, SyntaxError, ValueError):  # the worker reports the error when it imports the file
+        except OSError, SyntaxError, ValueError:  # the worker reports the error when it imports the file
             yield ""
             return
         for statement in tree.body[ast.get_docstring(tree) is not None :]:

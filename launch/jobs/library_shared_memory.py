@@ -1,7 +1,5 @@
 """Estimates the /dev/shm space that NCCL and the `DataLoader`s need, on top of gosgd's own message buffers."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Loads a run's configuration with command-line options, and adds file and line to errors."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import re

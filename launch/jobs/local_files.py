@@ -1,7 +1,5 @@
 """Hashes user code and data, so that hosts without a shared file system can compare their copies."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import glob
@@ -106,7 +104,7 @@ class LocalFiles(BaseModel):
             with tokenize.open(path) as file:
                 source_code = file.read()
             tree = ast.parse(source_code)
-        except (OSError, SyntaxError, ValueError):  # the worker reports the error when it imports the file
+        except OSError, SyntaxError, ValueError:  # the worker reports the error when it imports the file
             self.code[name] = "unreadable"
             return []
         self.code[name] = hashlib.sha256(_without_comments(source_code).encode()).hexdigest()

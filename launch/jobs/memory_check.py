@@ -1,7 +1,5 @@
 """Estimates a job's host and GPU memory before launch, and rejects jobs that do not fit."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterable
@@ -172,7 +170,7 @@ def _largest_gpu_bytes() -> int | None:
             command, capture_output=True, text=True, timeout=_NVIDIA_SMI_TIMEOUT_S, check=True
         ).stdout
         return max(int(line) << 20 for line in output.split())
-    except (OSError, ValueError, subprocess.SubprocessError):  # nvidia-smi is missing or reports no size
+    except OSError, ValueError, subprocess.SubprocessError:  # nvidia-smi is missing or reports no size
         return None
 
 

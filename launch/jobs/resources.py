@@ -1,7 +1,5 @@
 """CPU and memory requests for jobs run by a sweep, SLURM or Kubernetes."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """`gosgd validate`: the checks of `gosgd train` that do not depend on the host."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Validates and launches `gosgd train` jobs, which are defined by a YAML file or a built-in config."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Validates and plans a YAML job before any file is written or any worker is started."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A subprocess is needed because launching installs signal handlers, forks and reseeds RNGs, which would upset a notebook.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import fcntl

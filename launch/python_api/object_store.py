@@ -1,7 +1,5 @@
 """Pickles objects that workers cannot import, such as classes defined in a notebook, and gives them import paths."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """Converts the Python objects in a configuration to YAML-serializable values."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Mapping

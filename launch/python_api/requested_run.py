@@ -1,7 +1,5 @@
 """Checks that `gosgd.train` returns only a finished run of the requested configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Implements `gosgd.train`, which runs a training job from Python."""
 
-from __future__ import annotations
-
 import json
 import numbers
 import os

@@ -1,7 +1,5 @@
 """A job's rendezvous address, where one process serves a `TCPStore`."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

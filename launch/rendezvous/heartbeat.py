@@ -1,7 +1,5 @@
 """Startup heartbeats, so that hosts wait indefinitely for slow data preparation but time out on a dead host."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Connects one host to a multi-host job, and releases the host's ranks when it leaves."""
 
-from __future__ import annotations
-
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import HostFile
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis

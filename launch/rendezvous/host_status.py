@@ -1,7 +1,5 @@
 """The host status record that each supervisor publishes to the rendezvous store."""
 
-from __future__ import annotations
-
 import time
 
 from pydantic import BaseModel

@@ -1,7 +1,5 @@
 """The table that maps ranks to hosts. It is updated atomically in the rendezvous store, and every host caches it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from pydantic import BaseModel

@@ -3,8 +3,6 @@
 The records are encrypted, because they contain the job's configuration.
 """
 
-from __future__ import annotations
-
 import base64
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """Reports which nodes torchrun's rendezvous is waiting for, since torchrun waits silently for up to 15 minutes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

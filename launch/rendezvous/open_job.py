@@ -1,7 +1,5 @@
 """Elastic jobs, which hosts can join and leave during training: `--listen HOST:PORT` and `--join HOST:PORT`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -3,8 +3,6 @@
 Entries hold, for example, worker addresses. Missing entries are rewritten, so the job survives a restart of the store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """Single-host launches: starts a new job, or adds workers to a running job (`--join RUN_DIR`)."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

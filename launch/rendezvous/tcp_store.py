@@ -1,7 +1,5 @@
 """A `TCPStore` server bound to a single address, and a client that adds timeouts and reconnection."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno
@@ -11,7 +9,6 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 from torch.distributed import Store, TCPStore
@@ -27,8 +24,6 @@ _MAX_DNS_LOOKUPS = 4
 """Timeouts are extended by the duration of this many reverse DNS lookups. `TCPStore` does a blocking lookup at both
 ends of each new connection, and a client may also have to wait for another client's lookups."""
 _LOG_LEVEL_FATAL = 3
-
-Result = TypeVar("Result")
 
 
 class StoreLostError(Exception):
@@ -80,7 +75,7 @@ class StoreClient:
         self._store: Store | None = None
         self._dns_allowance_s: float | None = None
 
-    def use(self, callback: Callable[[Store], Result]) -> Result:
+    def use[Result](self, callback: Callable[[Store], Result]) -> Result:
         """Call a function with the store, and return its result.
 
         Most `TCPStore` operations have no timeout and block for minutes after a network failure. The function

@@ -5,8 +5,6 @@ with its own and accepts or rejects the job, then passes the result to its local
 every process trains, or local rank 0 spawns and monitors the workers while the other processes wait.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

@@ -5,8 +5,6 @@ torchrun processes wait for it and exit with the same code. There is one supervi
 involve all local workers, such as which of several identical errors to show.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """The records that `gosgd status` displays and prints with `--json`. A field is None if its value is unknown."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import BaseModel, Field, computed_field

@@ -1,7 +1,5 @@
 """Reads the status of a multi-host job from the heartbeats that its hosts write to the rendezvous store."""
 
-from __future__ import annotations
-
 import time
 
 from gosgd.launch.rendezvous.address import Address

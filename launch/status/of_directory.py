@@ -1,7 +1,5 @@
 """Reads a run's status from its rendezvous store, from this host's shared memory, or else from its files."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time
@@ -77,7 +75,7 @@ def _read_status(directory: RunDirectory, window_s: float) -> JobStatus:
 def _stored_secret(directory: RunDirectory) -> str | None:
     try:
         return directory.secret.read_text().strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Reconstructs worker status from metrics files, for workers that have exited or that run on other hosts."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

@@ -1,7 +1,5 @@
 """Formats a job's status for the terminal."""
 
-from __future__ import annotations
-
 from gosgd.launch.diagnosis.text import describe_locations
 from gosgd.launch.output import metric_format, number, printable, table
 from gosgd.launch.status.job_status import JobStatus, WorkerRow

@@ -1,7 +1,5 @@
 """`gosgd status --watch`: redraws the workers' table until the job ends."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

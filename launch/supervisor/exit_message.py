@@ -1,7 +1,5 @@
 """Final message and exit code of `gosgd train`."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tails another process's log file and echoes lines to the terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable

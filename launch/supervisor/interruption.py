@@ -1,13 +1,9 @@
 """Records signals such as SIGINT and SIGTERM, so that the launcher can shut its workers down gracefully."""
 
-from __future__ import annotations
-
 import signal
 import time
 from types import FrameType
-from typing import Any
-
-from typing_extensions import Self
+from typing import Any, Self
 
 from gosgd.launch.process_setup import LAUNCHER_SIGNALS
 

@@ -1,7 +1,5 @@
 """The ranks that one launcher owns: all ranks of a new job, or additional ranks in a running job."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What the process supervisor needs to know to run a job: the worker command, world size and restart limits."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Imports a library in the fork server, and finds out whether all workers may share that import."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import pkgutil

@@ -1,7 +1,5 @@
 """Echoes worker output to the supervisor's terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tails the metrics files of a running job, skipping the lines that were written before it started or resumed."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from pathlib import Path

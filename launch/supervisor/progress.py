@@ -3,8 +3,6 @@
 The bar reads the workers' step counters from shared memory, and the latest losses from their metrics files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -15,10 +13,9 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from tqdm import tqdm
-from typing_extensions import Self
 
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory

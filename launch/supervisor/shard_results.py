@@ -1,7 +1,5 @@
 """Formats the final per-worker results of a job in which each worker trains on its own shard of the dataset."""
 
-from __future__ import annotations
-
 import textwrap
 from statistics import median
 

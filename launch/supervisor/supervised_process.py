@@ -1,7 +1,5 @@
 """Starts, polls and signals a worker or parameter server process, and manages its log files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

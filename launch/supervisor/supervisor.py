@@ -4,8 +4,6 @@ A `JobSpec` supplies the commands to run. The distributed algorithm decides whet
 restarts all workers, or ends the job.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import json

@@ -4,8 +4,6 @@ The worker's first process starts the other processes on the same host. They all
 torchrun restarts them as a unit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib
@@ -20,7 +18,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from typing import NoReturn, TypeAlias
+from typing import NoReturn
 
 from gosgd.gossip.communication.membership.shm_directory import remove_stale
 from gosgd.gossip.runtime.job import REPLICA_DIR_ENV, SHM_DIR_ENV, Job
@@ -84,7 +82,7 @@ class _ForkedProcess:
                 os.kill(self.pid, signal.SIGKILL)
 
 
-_Child: TypeAlias = "subprocess.Popen[bytes] | _ForkedProcess"
+type _Child = subprocess.Popen[bytes] | _ForkedProcess
 
 
 @contextlib.contextmanager

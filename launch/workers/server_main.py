@@ -3,8 +3,6 @@
 Started by the launcher, or under torchrun by worker 0.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

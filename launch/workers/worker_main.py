@@ -1,7 +1,5 @@
 """The life cycle that all worker processes share: signals, exit code and cleanup."""
 
-from __future__ import annotations
-
 import signal
 import traceback
 from collections.abc import Callable

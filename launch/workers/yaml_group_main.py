@@ -1,7 +1,5 @@
 """Entry point of the child processes that a worker spawns for FSDP (`train.shard`) or DDP (`train.replicate`)."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Entry point of a `gosgd train` worker process: `yaml_main CONFIG RESUME [KEY=VALUE ...]`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

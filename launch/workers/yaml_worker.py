@@ -1,7 +1,5 @@
 """Runs the training loop in one `gosgd train` worker process, started by either gosgd's launcher or torchrun."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import os

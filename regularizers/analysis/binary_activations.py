@@ -1,7 +1,5 @@
 """Replaces a ReLU with a step function to measure accuracy with one bit per neuron (Blot's thesis, table 4.2)."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Collects layer outputs over a dataset. Each spatial position of a convolution counts as a sample."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

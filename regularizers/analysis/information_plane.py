@@ -1,7 +1,5 @@
 """Information plane: mutual information of layers with the input and with the label during training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from io import BytesIO
 from pathlib import Path

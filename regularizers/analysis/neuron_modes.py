@@ -1,7 +1,5 @@
 """Fits a mixture of two Gaussians to each neuron's activations to measure bimodality (Blot's thesis, figure 5.1)."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple

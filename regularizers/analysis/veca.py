@@ -1,7 +1,5 @@
 """VECA: the variance of the eigenvalues of the activations' covariance (Ge et al. 2020)."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gosgd.utils.errors import UserError

@@ -29,7 +29,7 @@ class GossipConfig(Config):
     rho: float = Field(gt=0, le=1)
 
     @model_validator(mode="after")
-    def no_thirds(self) -> "GossipConfig":
+    def no_thirds(self) -> GossipConfig:
         if self.rho == 0.333:
             raise ValueError("got rho 0.333,\n  expected another")
         return self
@@ -82,7 +82,7 @@ class Schema(Config):
     labels: dict[str, int] = Field(default={})
 
     @model_validator(mode="after")
-    def not_forbidden(self) -> "Schema":
+    def not_forbidden(self) -> Schema:
         if self.name == "forbidden":
             raise ValueError("this name is forbidden")
         return self

@@ -12,7 +12,7 @@ from gosgd.utils.installed_packages import NEWEST_TESTED_TORCH, untested_torch_n
 
 
 def test_the_newest_tested_torch_is_that_of_the_constraints_and_there_is_no_cap():
-    pins = [re.search(r"^torch==(\S+)", file.read_text(), re.M)[1] for file in ROOT.glob("constraints*.txt")]
+    pins = re.findall(r"^torch==([\d.]+)", (ROOT / "constraints.txt").read_text(), re.M)
     assert max(map(Version, pins)).release[:2] == Version(NEWEST_TESTED_TORCH).release
     assert re.search(r'"torch>=[\d.]+",', (ROOT / "pyproject.toml").read_text())
 

@@ -1,7 +1,5 @@
 """Helpers to read and compare the batches of a data set."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Iterable, Iterator
 

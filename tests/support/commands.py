@@ -3,8 +3,6 @@
 This saves seconds of import time, and otherwise behaves like a new interpreter. A few tests start a real new one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

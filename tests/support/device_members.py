@@ -1,7 +1,5 @@
 """Test workers whose message buffers are in device memory: on a GPU, or in files that emulate CUDA IPC."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import mmap

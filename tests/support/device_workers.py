@@ -1,7 +1,5 @@
 """Workers with weights on a GPU."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """An elastic gossip job in a single process. Its emulated hosts join and leave, and each has its own job directory."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -10,8 +10,6 @@ once, so the search is exhaustive for the given programs. Values that no other w
 own words, those of a finished worker, and words that are never written) are read without a separate step.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Worker that publishes weights as fast as possible, to test concurrent readers."""
 
-from __future__ import annotations
-
 import time
 
 import torch

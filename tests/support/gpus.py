@@ -1,7 +1,5 @@
 """Helpers for the tests marked `gpu`: the CUDA emulator's log, stream blocking, and fast job start-up."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 `Hosts` distributes a job's workers over the hosts. The namespaces come from benchmarks.common.network_namespaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """The idx format of the MNIST files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

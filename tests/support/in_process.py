@@ -3,8 +3,6 @@
 A thread cannot be killed, so a test stops the thread and then declares the worker dead.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ This saves the seconds that torchrun and each of its workers would spend importi
 and GOSGD_SHM_DIR, as it would for a new interpreter.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import importlib

@@ -1,7 +1,5 @@
 """Helpers for the launcher's tests: a small job, ways to start it, and checks for leftover processes and files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Process that holds a lock and forks a child that outlives it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

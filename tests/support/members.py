@@ -4,8 +4,6 @@ Every element of a message is step * 8 + rank, which float32 represents exactly 
 kills the workers, and audits their push-sum mass.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -3,8 +3,6 @@
 `TAPE` replays the recorded results of an operation's accesses, and pauses it at the first access without a result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import InitVar, dataclass
 from functools import cached_property, partial

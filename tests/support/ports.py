@@ -1,7 +1,5 @@
 """Free ports for servers in tests."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

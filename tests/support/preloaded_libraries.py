@@ -1,7 +1,5 @@
 """Runs jobs in forks of a process that has preloaded large libraries, whose imports take longer than a small job."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

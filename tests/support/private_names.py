@@ -1,7 +1,5 @@
 """Finds the private names of torch in gosgd's source: in imports, attributes and strings."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

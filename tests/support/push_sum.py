@@ -1,7 +1,5 @@
 """GoSGD's algorithm and message queue on a bare transport, with test functions in place of a model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

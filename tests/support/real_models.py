@@ -1,7 +1,5 @@
 """Models with masks, tied weights, extra state and buffers of every dtype."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -4,8 +4,6 @@
 that has already imported torch, so starting one takes a few hundredths of a second.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os
@@ -137,7 +135,7 @@ def process_state(pid: int) -> str:
     """
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
     state, threads = fields[0], int(fields[17])
     return "R" if state == "Z" and threads > 1 else state
@@ -237,7 +235,7 @@ def _serve(connection: Connection, make: Callable[..., Any], arguments: Any) -> 
         try:
             connection.send(reply)
             name, arguments = connection.recv() or (None, ())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return
     connection.close()
 

@@ -3,8 +3,6 @@
 `RemoteTeam` is a `Team` in which only worker 0 shares memory with the server. A `Link` between hosts can be cut.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

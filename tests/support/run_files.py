@@ -1,7 +1,5 @@
 """Reads the files of a run directory."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

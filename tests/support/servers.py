@@ -1,7 +1,5 @@
 """Parameter servers, and clients that update the central variable without having a model."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Sequence

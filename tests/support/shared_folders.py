@@ -1,7 +1,5 @@
 """Folders that one test process fills and all parallel test processes share."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,26 +1,14 @@
 """Run directories written by earlier releases of gosgd. tests/formats/make_runs.py generated them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
 import shutil
-import tarfile
 import tempfile
 from pathlib import Path
 
 import torch
 from safetensors.torch import load_file
-
-
-def _extract(archive: Path, folder: Path) -> None:
-    """Extract an archive without `extractall`, which warns unless given `filter`, an argument Debian's 3.11 lacks."""
-    with tarfile.open(archive) as tar:
-        for member in tar:
-            path = folder / member.name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(tar.extractfile(member).read())
 
 
 def _unpack() -> Path:
@@ -30,7 +18,7 @@ def _unpack() -> Path:
         folder = Path(tempfile.mkdtemp(dir=target.parent))
         for file in Path(__file__).parents[1].glob("formats/stored/*.*"):
             if file.suffix == ".xz":
-                _extract(file, folder)
+                shutil.unpack_archive(file, folder)
             else:
                 shutil.copy(file, folder)
         with contextlib.suppress(OSError):  # another test process was faster

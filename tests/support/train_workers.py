@@ -1,7 +1,5 @@
 """Runs the training workers of `gosgd train`, each in its own process so that tests can send it signals."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from functools import partial

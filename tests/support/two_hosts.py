@@ -1,7 +1,5 @@
 """Two emulated hosts in this process, whose workers communicate through NIXL."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Worker processes that call an exchange method the way a training loop does, under the control of a test."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

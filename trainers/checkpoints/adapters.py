@@ -1,7 +1,5 @@
 """Reads and loads the weights of PEFT adapters."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from typing import Any

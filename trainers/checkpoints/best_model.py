@@ -1,7 +1,5 @@
 """Reads and replaces a run's best-scoring model. Weights and metrics share a file, so that they update atomically."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The consensus model of a run's newest checkpoints, which replaces a missing final model."""
 
-from __future__ import annotations
-
 import io
 import logging
 from collections.abc import Sequence

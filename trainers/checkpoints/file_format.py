@@ -3,8 +3,6 @@
 Reading a checkpoint never executes code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Saves and loads a run's final model, which is the consensus (average) of all workers' models."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

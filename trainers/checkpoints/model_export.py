@@ -1,7 +1,5 @@
 """Saves a trained model to a folder, along with its config, tokenizer and preprocessing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

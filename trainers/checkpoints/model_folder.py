@@ -1,7 +1,5 @@
 """Writes the config and tokenizer files that transformers and PEFT need to load a model with `from_pretrained`."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import importlib

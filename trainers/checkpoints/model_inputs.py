@@ -1,7 +1,5 @@
 """A trained model's input format, stored with the weights so that inference does not need the training data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

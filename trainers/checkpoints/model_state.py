@@ -4,8 +4,6 @@
 written by `torch.save` and read by `torch.load(weights_only=True)`, which does not execute code from the file.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import re

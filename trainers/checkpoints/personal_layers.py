@@ -1,7 +1,5 @@
 """Saves and restores personalized layers (`exchange.local`), which each worker trains without averaging them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Warm-starts personalized layers, which are never averaged: each worker loads those that its rank trained before."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

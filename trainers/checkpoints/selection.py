@@ -4,8 +4,6 @@ Each worker writes separate checkpoints, because the workers' weights differ. In
 so a resume reassigns the push-sum weights (each worker's coefficient in the model average).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

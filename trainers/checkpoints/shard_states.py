@@ -1,7 +1,5 @@
 """Puts state that differs among a worker's FSDP2 processes into their common checkpoint, without moving tensors."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import torch

@@ -3,8 +3,6 @@
 The header's `__metadata__` starts with the SHA-256 of the whole file, computed with the checksum field set to zeros.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The entries with which a checkpoint describes its flat vector, so that it can be averaged without the model."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 import torch

@@ -1,7 +1,5 @@
 """`train.init_from`: initial weights from another run or from a file, matched by name and shape."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Built-in and user-defined datasets. `build` loads the dataset that a training configuration selects."""
 
-from __future__ import annotations
-
 import os
 
 import torch

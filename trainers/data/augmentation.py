@@ -1,16 +1,13 @@
 """Random crops and flips of training images, and centre crops for evaluation."""
 
-from __future__ import annotations
-
 import math
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import torch
 from numpy.lib.stride_tricks import sliding_window_view
 from pydantic import model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config, Field
 from gosgd.utils.errors import UserError

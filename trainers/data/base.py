@@ -1,17 +1,15 @@
 """Dataset options, the dataset registry, and the `Data` and `Batches` classes through which the trainer reads data."""
 
-from __future__ import annotations
-
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NotRequired
 
 import torch
 from pydantic import field_validator
-from typing_extensions import NotRequired, TypedDict
+from typing_extensions import TypedDict
 
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field

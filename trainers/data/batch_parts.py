@@ -1,7 +1,5 @@
 """Loads only a worker's slice of each global batch, for datasets whose samples are expensive to load."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import count
 

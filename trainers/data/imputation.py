@@ -1,7 +1,5 @@
 """Replaces missing values (NaN) in tabular features with the column's training mean."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

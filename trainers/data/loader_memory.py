@@ -1,7 +1,5 @@
 """Estimates how much of /dev/shm the DataLoader workers need for their batches, and reports when it is full."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Training and test batches of data sets with random access: order, augmentation and normalization."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace

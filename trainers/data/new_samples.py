@@ -1,7 +1,5 @@
 """Preprocesses unlabelled images, table rows and arrays for inference with a trained model."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Mapping

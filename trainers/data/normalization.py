@@ -1,16 +1,13 @@
 """Normalization of samples by the mean and standard deviation of the training set."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 import numpy as np
 import torch
 from pydantic import model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config, Field
 from gosgd.trainers.data.batch import get_inputs

@@ -1,12 +1,9 @@
 """Preprocessing state that is fitted on the training set and saved with the model, for use on new samples."""
 
-from __future__ import annotations
-
 import json
-from typing import Literal
+from typing import Literal, Self
 
 from pydantic import ConfigDict, Field
-from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
 from gosgd.trainers.data.summary_line import name_list

@@ -1,7 +1,5 @@
 """Batches, sizes and class counts of the per-worker data shards that `data.partition` creates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Formatting helpers for the one-line dataset summary and for error messages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gosgd.utils.errors import clip

@@ -1,7 +1,5 @@
 """Combines the workers' means and variances of regression targets, when each worker loads only its own data shard."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypedDict
 

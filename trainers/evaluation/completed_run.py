@@ -1,7 +1,5 @@
 """Loads a completed run's configuration, data, final model and intermediate checkpoints."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A classifier's confusion matrix, stored sparsely because its size is quadratic in the number of classes."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

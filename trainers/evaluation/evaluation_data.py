@@ -1,7 +1,5 @@
 """Loads held-out data for a trained model, with the same preprocessing and classes as in training."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gosgd.trainers import data as datasets

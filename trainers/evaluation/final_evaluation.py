@@ -1,7 +1,5 @@
 """Evaluates the final model of a run again, on its own held-out data or on other data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Hashes the evaluation data, so that best-model selection never compares scores measured on different data."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Loss and metrics of a model on a data set."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ Synchronous workers each evaluate their local set. A process that evaluates alon
 calling the user's data function with their ranks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Merges a LoRA adapter into the weights of its base model."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The criterion of `train.monitor`, and the checks of its settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gosgd.trainers.checkpoints.best_model import (

@@ -1,7 +1,5 @@
 """Applies a trained model to a table or to image files, one batch at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Stops a job whose workers should hold the same held-out set, but do not. Its metrics would cover only one of them."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Scores a model on the test set once, after a run that has evaluated and selected only on validation data."""
 
-from __future__ import annotations
-
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
 from gosgd.trainers.evaluation.trained_model import TrainedModel

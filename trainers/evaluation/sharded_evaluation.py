@@ -1,7 +1,5 @@
 """Splits the test set among synchronous workers. The methods are collectives, which every worker must call."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -1,7 +1,5 @@
 """Scores the built-in trainer's model with its task on the held-out data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Autoregressive text generation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 import torch

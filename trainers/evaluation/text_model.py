@@ -1,7 +1,5 @@
 """Loads a trained language model from a run directory or a model folder, without needing its training data."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Loads a run's final or best model for any task, without the training data."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any
 

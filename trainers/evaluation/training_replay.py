@@ -4,8 +4,6 @@ If the traces include each step's weight update, the replay just applies the rec
 Otherwise it reruns every training step in order, with each worker's data, optimizer state and RNG state.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,19 +1,15 @@
 """Loads models and tokenizers from a folder or the Hugging Face Hub, and reports failures as one-line errors."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import json
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from gosgd.utils.errors import UserError, clip
 from gosgd.utils.installed_packages import install_command
-
-Loaded = TypeVar("Loaded")
 
 _REPO_ID_PATTERN = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*(@[\w./-]+)?")
 _REQUEST_TIMEOUT_S = 10.0
@@ -67,7 +63,7 @@ def adapter_base_model(path: str) -> str | None:
     )
 
 
-def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: bool) -> Loaded:
+def load[Loaded](key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: bool) -> Loaded:
     """Load from a local folder, the Hugging Face cache or the Hub, in that order.
 
     The launcher fills the cache before the workers start, so workers need no network access, even after a restart.

@@ -1,7 +1,5 @@
 """Reads the normalization from a pretrained model's image processor, and writes a processor for a trained model."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Hugging Face tokenizer helpers: loading, special tokens, chat templates and a byte-level tokenizer."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import importlib.metadata

@@ -1,7 +1,5 @@
 """Converts `save_pretrained` weights to a state dict. In transformers 5, the two use different keys and layouts."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Training step for `balanced_sync`, in which each worker computes a slice of one global batch."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from typing import Any

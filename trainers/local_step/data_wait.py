@@ -1,7 +1,5 @@
 """Measures how long training waits for its batches, and warns if data loading is the bottleneck."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

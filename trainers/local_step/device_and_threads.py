@@ -1,7 +1,5 @@
 """Selects a worker's device, CPU thread count and number of torch.compile processes, and reports the setup."""
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -1,7 +1,5 @@
 """Shards a worker's model across several processes with FSDP2 (`train.shard`)."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Builds a run's regularizers, and selects which of their tensors are averaged across workers."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import Any

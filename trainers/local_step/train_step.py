@@ -1,7 +1,5 @@
 """Local training step of one worker: forward pass, backward pass and optimizer."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections import defaultdict

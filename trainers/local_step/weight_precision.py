@@ -1,7 +1,5 @@
 """Stops the built-in trainer from updating 16-bit weights, which round small updates away."""
 
-from __future__ import annotations
-
 import logging
 import re
 

@@ -1,7 +1,5 @@
 """Connects the modules that a user's loop has attached to the exchange and to the worker's services."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Checks that a loop's global batch is unambiguous, and that its processes train on different samples."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`worker.batches`: the built-in trainer's sample order, for batches of any structure and without conversions."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

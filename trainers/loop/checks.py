@@ -1,7 +1,5 @@
 """Decides when each of the checks for a loop's mistakes runs."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator, Sequence

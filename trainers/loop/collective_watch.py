@@ -4,8 +4,6 @@ Processes that run the same program pass through the same values of (iteration, 
 ahead in one of these, they have diverged. So a slow link or a long step is never mistaken for a deadlock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """What a user's loop and its `Worker` share."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The `eval_data` of a user's loop, in the form that the built-in trainer's sharded evaluation takes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """DDP for the modules of a user's loop: records its all-reduces, and rejects updates that bypass them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

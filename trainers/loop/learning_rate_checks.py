@@ -1,7 +1,5 @@
 """Stops a loop whose learning rates differ between the workers, or collapse early."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -1,7 +1,5 @@
 """The optimizers and learning rate schedulers of a user's loop."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds and checkpoints the learning rate schedulers that a loop steps itself and has not put into `state`."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Where a user's loop stands: its step, its epoch and its periodic events."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from numbers import Integral

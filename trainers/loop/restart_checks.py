@@ -1,7 +1,5 @@
 """Stops a resumed loop whose own data or learning rate schedule begins again, because no checkpoint contains it."""
 
-from __future__ import annotations
-
 import gc
 import math
 import zlib

@@ -1,7 +1,5 @@
 """What the worker logs and checkpoints for a user's loop."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import Mapping, Sequence

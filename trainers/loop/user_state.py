@@ -1,7 +1,5 @@
 """The values of `worker.attach(..., state=)`, and their conversion to the types that a checkpoint can store."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter, defaultdict
 from collections.abc import Callable

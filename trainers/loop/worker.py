@@ -1,7 +1,5 @@
 """`gosgd.Worker`, which a user's training loop gets as its first argument."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch.optim import Optimizer
@@ -34,7 +32,6 @@ from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-Modules = TypeVar("Modules")
 _PROCESS_GROUP_ERRORS = re.compile("[Dd]efault process group|env:// rendezvous")
 
 
@@ -134,7 +131,7 @@ class Worker:
         created.append(batches)
         return batches
 
-    def attach(
+    def attach[Modules](
         self,
         model: Modules,
         optimizer: Optimizer | Sequence[Optimizer],

@@ -1,7 +1,5 @@
 """Registered and custom models; each adapts its layers to the shape of the data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

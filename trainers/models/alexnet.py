@@ -1,7 +1,5 @@
 """A small AlexNet-style image classifier (Blot's thesis, sections 4.4.1 and 5.4)."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from torch import nn

@@ -4,8 +4,6 @@ A registered model is a function `(config, shape, classes) -> nn.Module`; the mo
 a file with its options and function, and import it in `trainers/models/__init__.py`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Annotated, Any, ClassVar, Literal

@@ -1,7 +1,5 @@
 """A small image classifier with about 200K parameters (Wan et al. 2013; Blot's thesis, sections 2.5 and 3.4.2)."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from torch import nn

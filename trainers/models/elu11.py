@@ -1,7 +1,5 @@
 """Eleven-layer network of Clevert et al. (2016, section 4.2), also used by the Variance Constancy Loss paper."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from torch import nn

@@ -1,7 +1,5 @@
 """GPT-2, a transformer decoder for next-token prediction (Radford et al. 2019)."""
 
-from __future__ import annotations
-
 import math
 from typing import ClassVar, Literal
 

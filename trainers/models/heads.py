@@ -1,7 +1,5 @@
 """Alternative classification heads: an SVD-factored linear layer, and WELDON (max+min spatial pooling)."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 import torch

@@ -1,7 +1,5 @@
 """Small Inception model of Zhang et al. 2017 (Blot's thesis, sections 4.4.1 and 5.4, after Szegedy et al. 2015)."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 import torch

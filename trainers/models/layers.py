@@ -7,8 +7,6 @@ Other models use the smaller gain 1/√3, because He's gain diverges at the lear
 they reproduce. It is the default of Torch 7, the thesis' framework, although section 3.4 states N(0, 0.01²) weights.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Sequence

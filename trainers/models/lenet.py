@@ -1,7 +1,5 @@
 """A LeNet-style CNN with three convolutions (Blot's thesis, section 3.4.1). It is not the classic LeNet-5."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import ValidationInfo, field_validator

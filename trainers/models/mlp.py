@@ -1,7 +1,5 @@
 """Multi-layer perceptron, three layers by default (Zhang et al. 2017; Blot's thesis, section 4.4.1)."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Pretrained language and image models from transformers, for full fine-tuning or LoRA."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 

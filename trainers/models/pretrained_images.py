@@ -1,7 +1,5 @@
 """Loads transformers and timm image classifiers, and adapts their classification head to the dataset."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """VGG-16 (Simonyan and Zisserman 2015, configuration D) for images of any size."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from torch import nn

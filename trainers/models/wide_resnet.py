@@ -1,7 +1,5 @@
 """Wide residual networks (Zagoruyko and Komodakis 2016); Blot's thesis uses depth 28 and k = 10."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from pydantic import field_validator

@@ -1,7 +1,5 @@
 """Warnings about settings that suit training from scratch, but harm pretrained weights."""
 
-from __future__ import annotations
-
 from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.rules.choco import Choco

@@ -1,7 +1,5 @@
 """`optimizer.lr: auto`, the learning rate with which Adam fine-tunes a pretrained model."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import Field

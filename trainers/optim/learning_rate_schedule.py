@@ -167,7 +167,7 @@ def _build_custom_schedule(config: Custom) -> Schedule:
         result = schedule_fn(step, total_steps, **options)
         try:
             value = float(result)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             value = math.nan
         if not 0 <= value < math.inf:
             raise UserError(f"schedule {path!r} returned {result!r} at step {step}, expected a finite number >= 0")

@@ -1,7 +1,5 @@
 """One optimizer that applies Muon to the hidden layers' weight matrices and AdamW to all other parameters."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Sequence

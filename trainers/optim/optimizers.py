@@ -4,18 +4,15 @@ A registered optimizer is a function `(config, groups) -> torch.optim.Optimizer`
 decay.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import torch
 from pydantic import ValidationInfo, field_validator, model_validator
 from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
-from typing_extensions import Self
 
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field

@@ -1,7 +1,5 @@
 """Selects parameters by glob patterns, for `train.freeze` and `optimizer.groups`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import Any

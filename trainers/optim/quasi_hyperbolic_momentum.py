@@ -1,7 +1,5 @@
 """Quasi-hyperbolic momentum (QHM): a weighted average of a momentum update and a plain SGD update."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Literal
 

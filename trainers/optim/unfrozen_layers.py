@@ -4,8 +4,6 @@ Frozen parameters are not in the optimizer from the start, because they would ge
 would disable the fused kernels. A custom optimizer receives all parameters, as in PyTorch.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Writes metrics as JSON lines, and forwards them to TensorBoard, Weights & Biases, MLflow or custom functions."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Reads `workers/K/unsaved.json`, which exists from a stop signal until the worker's checkpoint is written."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Any
 

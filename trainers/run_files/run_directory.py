@@ -22,8 +22,6 @@ best/model.safetensors                           the averaged model with the bes
 `env.json` has the format version of the directory. `gosgd status` imports this module, which must not load torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -301,7 +299,7 @@ class RunDirectory:
         """Return the config text that the latest job was started with, or "" if it cannot be read."""
         try:
             return self._original_config_file.read_text("utf-8")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return ""
 
     def update_env_file(self, **entries: Any) -> None:
@@ -348,7 +346,7 @@ class RunDirectory:
         self._lock = os.open(self.path / "lock", os.O_WRONLY | os.O_CREAT, 0o600)
         try:
             fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             self.release()
             raise UserError(
                 f"run.dir: got {self.path}, in which another job is running; expected a separate directory for each job"
@@ -413,7 +411,7 @@ class RunDirectory:
             if {self._job_file.stat().st_uid, path.stat().st_uid} != {os.getuid()} or not in_use(path):
                 return None
             return RunningJobPaths(ShmDirectory.open(path), Path(job_info["folder"]))
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return None
 
     def stored_summary(self) -> dict[str, Any]:
@@ -470,7 +468,7 @@ def read_json_object(path: Path) -> dict[str, Any]:
     """Read a JSON object from a file, or return {} if the file is missing or invalid."""
     try:
         parsed = json.loads(path.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return parsed if isinstance(parsed, dict) else {}
 

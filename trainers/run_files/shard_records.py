@@ -1,7 +1,5 @@
 """Records the size and class counts of each worker's data shard, and reads back each worker's final metrics."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds the stragglers and the bottleneck of a job in its workers' time breakdowns. It does not import torch."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Interprets the lines of `workers/K/metrics.jsonl`, for reports and `gosgd status`. It does not import torch."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping

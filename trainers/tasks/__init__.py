@@ -1,7 +1,5 @@
 """Tasks define how a model is called on a batch, and its loss and metrics."""
 
-from __future__ import annotations
-
 from gosgd.configs.component_registry import Custom
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import get_targets

@@ -4,8 +4,6 @@ A task defines the loss that training minimizes and the metrics of a model; the 
 only its methods. To add a task, add a file with its options and class, and import it in `trainers/tasks/__init__.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping

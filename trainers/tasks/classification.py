@@ -1,7 +1,5 @@
 """Classification: cross-entropy and accuracy."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import torch

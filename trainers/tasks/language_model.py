@@ -1,7 +1,5 @@
 """Next-token prediction: cross-entropy, perplexity, and bits per byte or token."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

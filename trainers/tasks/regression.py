@@ -1,7 +1,5 @@
 """Regression: mean squared error on standardized targets, with MAE and RMSE in the target's units."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Mixed precision of the forward and backward pass, with loss scaling for float16. Weights stay float32."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any, Literal
 

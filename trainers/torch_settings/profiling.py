@@ -3,8 +3,6 @@
 Named ranges: data, forward, backward, optimizer, exchange.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Seeding, saving and restoring the random generators of Python, NumPy and torch."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Iterator

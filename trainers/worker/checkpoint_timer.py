@@ -1,7 +1,5 @@
 """Decides by the wall clock after which steps a worker saves a checkpoint, for `run.checkpoint_every: auto`."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

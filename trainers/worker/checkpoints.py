@@ -1,7 +1,5 @@
 """Saving the state of a worker to a checkpoint, and resuming from one."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

@@ -1,7 +1,5 @@
 """Reads the consensus (averaged) weights, and logs what is known about them beside their test metrics."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Evaluates the consensus (averaged) model and the workers' own models during training."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

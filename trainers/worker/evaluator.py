@@ -1,7 +1,5 @@
 """What a training loop supplies so that the worker can score and save its model."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Finds the workers whose last weights the final model lacks, and adds them from their checkpoints if possible."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gosgd.gossip.communication.membership.member import StopReason

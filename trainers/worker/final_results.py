@@ -1,7 +1,5 @@
 """Evaluates and saves the final model, and writes the run summary."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator

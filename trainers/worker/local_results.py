@@ -1,7 +1,5 @@
 """Collects the final test metrics of each worker's own, unaveraged model, and reports their mean in the run summary."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Runs an `Evaluator` on the weights that the model holds, until it ends or a shutdown interrupts it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ All state is on disk: the best score is saved with the best model, and later sco
 can therefore take over evaluation, and the count of evaluations without improvement survives a resume.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import shutil

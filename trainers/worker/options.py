@@ -1,7 +1,5 @@
 """The part of a job's configuration that the worker's services read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ decides when to stop. The followers execute its commands, and compute gradients 
 """
 
 # mypy: disable-error-code="safe-super"
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Counts the bytes that the workers have sent since the start of training, across restarts and resumes."""
 
-from __future__ import annotations
-
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard
 

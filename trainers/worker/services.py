@@ -1,7 +1,5 @@
 """Everything between the iterations of a training loop, from restoring a checkpoint to leaving the job."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import signal

@@ -1,7 +1,5 @@
 """Why a worker's training ends, and its way out of the job. docs/development/protocols.md lists the phases."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from enum import Enum, auto

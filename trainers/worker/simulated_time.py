@@ -1,7 +1,5 @@
 """Starts a worker's simulated clock, and records its times."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gosgd.gossip.communication.membership.member import StopReason

@@ -4,8 +4,6 @@ The worker whose step makes an evaluation due interrupts all others. Each publis
 which comes last, evaluates their average. A straggler therefore delays neither the step nor the time of the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Counts each rank's steps, which determine how much its data shard contributes to the model."""
 
-from __future__ import annotations
-
 from gosgd.gossip.communication.membership.job_history import JobHistory
 from gosgd.gossip.methods import Exchange
 

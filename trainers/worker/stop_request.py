@@ -1,7 +1,5 @@
 """Notices stop signals even while the training thread is blocked, and turns the grace period into a deadline."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """Brings what a worker's `Recorder` measures into its metrics, its timeline file and the job's summary."""
 
-from __future__ import annotations
-
 import json
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Writes one worker's lines of training metrics."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """What a training loop supplies so that the worker can log, checkpoint and resume it."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import io
@@ -130,7 +128,7 @@ class TrainingState(ABC):
             backup = copy.deepcopy(regularizer.state_dict())
             try:
                 regularizer.load_state_dict(rename_for(backup, saved_states[index]))
-            except (IndexError, KeyError, TypeError, ValueError, RuntimeError):
+            except IndexError, KeyError, TypeError, ValueError, RuntimeError:
                 regularizer.load_state_dict(backup)  # roll back a partial load
                 _log.warning("the checkpoint has no matching state for regularizer %d, which is reinitialized", index)
 

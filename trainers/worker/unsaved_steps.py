@@ -1,7 +1,5 @@
 """Reports the steps that a stopping worker does not save. A killed one cannot, so it records them beforehand."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

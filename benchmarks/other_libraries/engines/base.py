@@ -3,8 +3,6 @@
 A module of this package defines `build(model, context)`, and `serve(context)` if its library needs a server.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

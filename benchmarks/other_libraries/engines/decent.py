@@ -1,7 +1,5 @@
 """decent-dp: averages with the weights that the neighbours had one step earlier, at every step."""
 
-from __future__ import annotations
-
 import os
 
 import torch

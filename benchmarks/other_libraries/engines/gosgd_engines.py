@@ -1,7 +1,5 @@
 """Engines of gosgd: any of its methods."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

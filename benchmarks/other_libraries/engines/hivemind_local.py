@@ -1,7 +1,5 @@
 """hivemind: its Optimizer with local updates and averaging in the background."""
 
-from __future__ import annotations
-
 import json
 import logging
 

@@ -1,7 +1,5 @@
 """torch: DistributedDataParallel, PeriodicModelAverager and PostLocalSGDOptimizer."""
 
-from __future__ import annotations
-
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook

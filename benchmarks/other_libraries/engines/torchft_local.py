@@ -1,7 +1,5 @@
 """torchft: LocalSGD with a lighthouse server that determines the participants."""
 
-from __future__ import annotations
-
 import threading
 from datetime import timedelta
 from typing import Any

@@ -5,8 +5,6 @@ python -m benchmarks.scripts.architectures --json benchmarks/results/scripts_arc
 The last four need diffusers.
 """
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Widely used architectures of transformers and diffusers at tiny sizes, without dropout, and batches for them."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 from collections.abc import Callable

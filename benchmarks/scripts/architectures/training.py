@@ -1,7 +1,5 @@
 """A script for torchrun that trains the architectures that its arguments name, one after another."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -6,8 +6,6 @@ It needs two GPUs or the stand-in for CUDA, timm 1.0.28, diffusers 0.40.0, torch
 repositories that cases.py names.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import traceback

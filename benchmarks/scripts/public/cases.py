@@ -1,7 +1,5 @@
 """The public scripts: their commits, every replacement in their code, and their commands."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Callable
 from dataclasses import dataclass, replace

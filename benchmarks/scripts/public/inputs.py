@@ -1,7 +1,5 @@
 """Writes the data and the untrained models that the public scripts read. `samples` is the size of an epoch."""
 
-from __future__ import annotations
-
 import json
 import math
 import pickle

@@ -1,7 +1,5 @@
 """Evaluates the model that a public script has saved in a folder, on held-out data and with fixed random numbers."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Takes files of a public repository from a local clone, and makes the replacements that they need here."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

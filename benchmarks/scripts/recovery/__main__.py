@@ -3,8 +3,6 @@
 python -m benchmarks.scripts.recovery --json benchmarks/results/scripts_recovery.json
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

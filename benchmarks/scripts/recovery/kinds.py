@@ -6,8 +6,6 @@ loss. Each writes its numbers to logs of several kinds, and its weights to `resu
 FAULTS in the environment lists RANK:SIGNAL:MOMENT:COUNT. The rank then signals itself once, at that count of `moment`.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import logging

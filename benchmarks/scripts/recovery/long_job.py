@@ -3,8 +3,6 @@
 python -m benchmarks.scripts.recovery.long_job --json benchmarks/results/scripts_long_job.json
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An own loop with a tiny model, whose rank 1 kills itself at the steps in its command line, and times its return."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -1,7 +1,5 @@
 """Reads all that a script of kinds.py has written, and compares it with another run."""
 
-from __future__ import annotations
-
 import csv
 import json
 import math

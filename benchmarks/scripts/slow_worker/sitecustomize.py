@@ -4,8 +4,6 @@ Python imports this file at its start if the folder is in PYTHONPATH. The variab
 `SlowWorker` as JSON. Workers may be forks of the process that imports it, so the rank is read at every step.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -1,7 +1,5 @@
 """Base class of the `GossipCallback`s, which enable and configure gossip from a script, even without `gosgd run`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A callback that enables gossip in the transformers Trainer, under `gosgd run` or torchrun."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Literal

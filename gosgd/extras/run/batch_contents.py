@@ -1,7 +1,5 @@
 """Finds the tensors in a batch, whichever containers the script uses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Identifies the script's call sites, to distinguish calls that occur in every step from occasional ones."""
 
-from __future__ import annotations
-
 import itertools
 import sysconfig
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Configuration of a job that runs a user's script, as it is stored in the run directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """The communication in DDP's constructor, reimplemented so that a restarted script can replay it."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Any
 

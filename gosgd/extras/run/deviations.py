@@ -4,8 +4,6 @@ Any code in a worker can call `record` or `warn`. Entries are stored on the boar
 reach all hosts. From there they are copied to the checkpoint and the summary.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import zlib

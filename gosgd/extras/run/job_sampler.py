@@ -1,7 +1,5 @@
 """A batch sampler for custom training loops, whose epochs are shared by all workers of the job."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator, Sized

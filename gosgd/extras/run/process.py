@@ -4,8 +4,6 @@ The patched functions of torch and other libraries look up the strategy here. If
 behave like the originals.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Shares stop signals between gosgd's handler and the handlers that a script installed before training."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable

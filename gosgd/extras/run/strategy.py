@@ -4,8 +4,6 @@ The two strategies are in synchronous/strategy.py and local_steps/strategy.py. T
 normal behavior.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager

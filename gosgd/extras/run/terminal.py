@@ -1,7 +1,5 @@
 """Constants for the messages that a script's worker prints on the launcher's terminal."""
 
-from __future__ import annotations
-
 import logging
 
 NOTE = logging.WARNING - 1

@@ -1,7 +1,5 @@
 """Flattens and rebuilds module inputs and outputs of any class, using pickle to traverse them."""
 
-from __future__ import annotations
-
 import copy
 import io
 import pickle

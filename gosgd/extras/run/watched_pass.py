@@ -1,7 +1,5 @@
 """The base class with which both strategies track one iteration over a loader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -50,5 +48,5 @@ class WatchedPass(Iterator[Batch]):
 def length_of(sized: Any) -> int | None:
     try:
         return len(sized)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return None

@@ -1,7 +1,5 @@
 """Sets up a `ScriptProcess` for one training phase, in a script started by torchrun or `python`, not `gosgd run`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A worker of `gosgd run`, which chooses the strategy, protects the script's files, and ends the job."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

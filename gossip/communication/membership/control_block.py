@@ -15,8 +15,6 @@ announcement or acknowledgement activates it. Readers therefore never see a part
 Use status.py and mailboxes.py to read and write a control block.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS as MAX_BLOCKS

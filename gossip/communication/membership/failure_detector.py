@@ -5,8 +5,6 @@ stops, a TCP probe finds the cause: the connection is refused if the process has
 answered if the process is frozen.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -17,11 +15,10 @@ import weakref
 from collections.abc import Hashable
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from gosgd.gossip.communication.network import listen
 
-Process = TypeVar("Process", bound=Hashable, contravariant=True)
 Address = tuple[str, int]
 
 _PROBE_AFTER_S = 0.6
@@ -51,7 +48,7 @@ class Liveness(Enum):
     ENDED = auto()
 
 
-class HeartbeatSource(Protocol[Process]):
+class HeartbeatSource[Process: Hashable](Protocol):
     """Source of heartbeats and exit notifications for the failure detector. All methods are non-blocking."""
 
     def advance_heartbeat(self) -> None:
@@ -78,7 +75,7 @@ class _HeartbeatState:
     testing: bool = False  # whether a TCP probe is in progress
 
 
-class FailureDetector(Generic[Process]):
+class FailureDetector[Process: Hashable]:
     """Monitors the heartbeats of peer processes, and emits this process's heartbeat.
 
     Args:

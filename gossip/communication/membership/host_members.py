@@ -4,8 +4,6 @@ A worker with rank R and restart count G owns `R-G.lock` (locked while the proce
 array, called the control block), `R-G.slot-K` (message buffers) and `R-G.published` (weights for evaluation).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from pathlib import Path

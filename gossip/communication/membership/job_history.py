@@ -5,8 +5,6 @@ history and gossips it. Values only grow and are merged by taking the maximum, s
 often and in whatever order histories are merged. The size grows with the number of ranks, not of restarts.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Mapping

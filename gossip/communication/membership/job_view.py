@@ -1,7 +1,5 @@
 """Non-blocking queries about a running job's membership, progress and evaluation, for workers and launchers."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from gosgd.gossip.communication.membership.host_members import JobMembers

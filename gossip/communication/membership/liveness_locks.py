@@ -1,7 +1,5 @@
 """Liveness detection with POSIX record locks, which the kernel releases when the owning process exits."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

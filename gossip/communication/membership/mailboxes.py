@@ -4,8 +4,6 @@ A mailbox is a one-message queue between a worker and one peer rank, for one blo
 metadata, including the message's push-sum weight (mass). The model weights are in a separate buffer.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block

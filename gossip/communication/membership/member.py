@@ -1,7 +1,5 @@
 """Worker identifiers, and the life-cycle states of workers and jobs."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Interface for querying a job's workers, on one host or across hosts."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 

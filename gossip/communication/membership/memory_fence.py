@@ -4,8 +4,6 @@ A message's data must be visible before its ready flag. x86 keeps stores in orde
 reorder them and need a fence instruction, which libatomic provides.
 """
 
-from __future__ import annotations
-
 import ctypes
 import ctypes.util
 import platform

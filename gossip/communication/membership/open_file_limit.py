@@ -1,7 +1,5 @@
 """Raises and checks the open-file limit, which matters because a worker maps several files per peer."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import resource

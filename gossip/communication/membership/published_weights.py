@@ -5,8 +5,6 @@ always exists. As with a seqlock, a reader checks afterwards that the writer has
 snapshot is written or downloaded, the latest blocks belong to two snapshots, so each entry has its snapshot's number.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -133,7 +131,7 @@ class PublicationReader:
     def _ring_buffer_of(self, member: WorkerId) -> Tensor | None:
         try:
             return self._transport.publication(member)  # for a remote worker, this also starts the download
-        except (FileNotFoundError, ValueError):  # nothing is published yet, or the model size differs
+        except FileNotFoundError, ValueError:  # nothing is published yet, or the model size differs
             return None
 
     def _newest_entry(

@@ -6,8 +6,6 @@ Each job has a private directory with an unguessable name. Files are mapped by p
 If the job's tensors do not fit in shared memory, they are stored in a private spill directory on disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json
@@ -287,7 +285,7 @@ class ShmDirectory:
         """Atomically create a marker file. Returns True only for the first worker that uses this name."""
         try:
             (self.path / name).touch(mode=0o600, exist_ok=False)
-        except (FileExistsError, FileNotFoundError):  # the directory is removed when the job is over
+        except FileExistsError, FileNotFoundError:  # the directory is removed when the job is over
             return False
         return True
 

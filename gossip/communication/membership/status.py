@@ -3,8 +3,6 @@
 Both are views of an array in shared memory (the control block). They cache nothing that another process can change.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import NamedTuple

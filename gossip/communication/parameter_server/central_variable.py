@@ -1,7 +1,5 @@
 """The parameter server's copy of the model (the central weights), kept in shared memory and updated atomically."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, NamedTuple
 

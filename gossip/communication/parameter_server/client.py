@@ -1,7 +1,5 @@
 """Worker-side client of the parameter server."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
@@ -383,7 +381,7 @@ class CentralClient:
                     self.buffer.copy_(vector)
                 self._send(message, None if vector is None else self.buffer)
                 return self._receive(_InterruptibleWait(self._warn, description, interrupted, grace_s))
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 self._disconnect()
             if not self._wait_for_restart:
                 raise ServerLostError(

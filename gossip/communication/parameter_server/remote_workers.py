@@ -1,7 +1,5 @@
 """Local proxies for remote workers on the parameter server's host."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 

@@ -1,7 +1,5 @@
 """The parameter server. Each connection has its own thread, and one lock serializes all updates."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
@@ -242,7 +240,7 @@ class Server:
     def _serve_client(self, channel: SocketChannel) -> None:
         try:
             handshake = channel.authenticate_worker(self._key)
-        except (EOFError, OSError, AuthenticationError, AssertionError):
+        except EOFError, OSError, AuthenticationError, AssertionError:
             _log.warning(
                 "parameter server: rejected a connection without the key of this job (authentication failed or timed"
                 " out)"
@@ -261,7 +259,7 @@ class Server:
                         response["omits_weights"] = message["digest"] == digest(client.buffer)
                     has_weights = message["do"] in protocol.OPS_RETURNING_WEIGHTS and not response.get("omits_weights")
                     channel.send(response, client.buffer if has_weights else None)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             grace_s = GRACE_S
         except OSError as error:
             grace_s = OUTAGE_GRACE_S

@@ -3,8 +3,6 @@
 `gosgd train` starts and restarts the server. Without that launcher, worker 0 does.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -6,8 +6,6 @@ Requests are numbered. The server commits each worker's last request id atomical
 reconnecting worker receives this id, and resends its request only if the request was not applied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

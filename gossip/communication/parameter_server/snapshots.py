@@ -4,8 +4,6 @@ A snapshot is a checksummed file, `version-V.safetensors`, where V counts the se
 two are kept. The legacy format 1, which is still readable, splits the weights across `part-I-of-N` directories.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
@@ -67,7 +65,7 @@ def check_versions(folder: Path) -> None:
                 SNAPSHOT.check_label(path, (file.metadata() or {}).get("format"))
         except NewerFormatError:
             raise
-        except (OSError, SafetensorError, UserError):  # damaged files are logged later, when they are loaded
+        except OSError, SafetensorError, UserError:  # damaged files are logged later, when they are loaded
             continue
 
 

@@ -7,8 +7,6 @@ No weights or masses change until the root has the whole result and commits it. 
 therefore still finish with their method's own protocol, the *hand-over*.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -8,8 +8,6 @@ If the sender exits, the receiver gets a prefix of the records, and never a part
 the `Clock`, and in simulated time it stays invisible until its transfer has ended.
 """
 
-from __future__ import annotations
-
 import statistics
 import struct
 from collections import deque

@@ -5,8 +5,6 @@ the operation completes. Callbacks run in submission order, so peers see the sam
 later. In particular, a message's push-sum weight is never forwarded before that message is acknowledged.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ the copy completes. The receiver merges the message on the compute stream, and a
 The host never blocks on any of these stages.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Copies the model's weights into outgoing messages, and averages received weights into the model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

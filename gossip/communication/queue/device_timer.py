@@ -1,7 +1,5 @@
 """Measures the GPU time of message copies and merges, which run asynchronously to the training thread."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

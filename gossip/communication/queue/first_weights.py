@@ -1,7 +1,5 @@
 """Elects the worker that restarts asynchronous training when no peer has weights to send."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gosgd.gossip.communication.membership.member import State, WorkerId

@@ -4,8 +4,6 @@ The integer `TOTAL_MASS` represents a push-sum weight of 1. Integers are conserv
 floating-point total would drift.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 TOTAL_MASS = 1 << 62

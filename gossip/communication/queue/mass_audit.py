@@ -4,8 +4,6 @@ A worker's mass is derived as initial + created + received - sent.
 Each term changes with one atomic store, so the sum is correct at every instant. The audit covers all weight blocks.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

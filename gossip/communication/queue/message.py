@@ -1,7 +1,5 @@
 """Data types of the message queue: messages and their payload, pending sends, per-peer state and counters."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import NamedTuple

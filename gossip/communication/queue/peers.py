@@ -1,12 +1,9 @@
 """Tracks which of a worker's peers have joined, are reachable, or have exited."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from gosgd.gossip.communication.membership.control_block import ControlBlock
 from gosgd.gossip.communication.membership.mailboxes import MailboxReader
@@ -36,10 +33,7 @@ class KnownPeer:
         return self.status.state
 
 
-PeerType = TypeVar("PeerType", bound=KnownPeer)
-
-
-class Peers(Generic[PeerType]):
+class Peers[PeerType: KnownPeer]:
     """Maintains the list of peers. Subclasses implement the messaging."""
 
     def __init__(self, transport: Transport, peer_type: type[PeerType]) -> None:

@@ -4,8 +4,6 @@ Only supervisors connect to the `TCPStore`. As a result, workers never block on 
 down, and its contents can be restored from the files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

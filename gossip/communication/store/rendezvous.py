@@ -4,8 +4,6 @@ Co-located workers are detected automatically. Rank 0 picks an unguessable name 
 workers that see the same directory under that name are on the same host.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass

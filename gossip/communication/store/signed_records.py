@@ -4,8 +4,6 @@ Records determine which directory a worker maps and which addresses it connects 
 derived from the user's secret. See docs/reference/security.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

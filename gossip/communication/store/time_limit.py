@@ -1,16 +1,11 @@
 """Adds a timeout to blocking calls that lack one, such as DNS lookups and most `TCPStore` operations."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent import futures
-from typing import TypeVar
-
-Result = TypeVar("Result")
 
 
-def call_with_timeout(seconds: float, call: Callable[[], Result], error: Exception) -> Result:
+def call_with_timeout[Result](seconds: float, call: Callable[[], Result], error: Exception) -> Result:
     """Return `call()`, or raise `error` on timeout. A timed-out call keeps running in a daemon thread."""
     future: futures.Future[Result] = futures.Future()
 

@@ -4,8 +4,6 @@ A transport provides each worker's status array (control block), message buffers
 detects failures. `SharedMemory` implements it for one host, and `MultiHost` for several hosts.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from functools import cached_property
 from typing import Any

@@ -4,8 +4,6 @@ The driver API only returns an error to its caller. The runtime API would also s
 at the next kernel launch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 from collections.abc import Iterator

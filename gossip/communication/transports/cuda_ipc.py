@@ -4,8 +4,6 @@ The driver is called directly, because torch's IPC leaks reference-count files w
 expandable segments in some versions, and ties a tensor's lifetime to other tensors in the same allocator block.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import threading

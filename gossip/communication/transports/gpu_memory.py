@@ -4,8 +4,6 @@ Each slot's IPC handle is stored in a private file in the shared-memory director
 a test pattern, because some machines map peer memory successfully but return wrong data.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from pathlib import Path

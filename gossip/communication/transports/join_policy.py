@@ -1,7 +1,5 @@
 """Policy for how a joining worker obtains weights. See remote/host_joining.py for the multi-host policy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Single-host transport based on memory-mapped files."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """Storage for message buffers (slots), which the workers on a host share through memory-mapped files."""
 
-from __future__ import annotations
-
 import itertools
 from abc import ABC, abstractmethod
 from pathlib import Path

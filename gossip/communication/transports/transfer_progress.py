@@ -1,7 +1,5 @@
 """Observes long network transfers, to show their progress and to tell a slow link from a hang."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

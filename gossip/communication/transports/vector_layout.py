@@ -1,7 +1,5 @@
 """Size, block layout and wire format of the weight vectors that workers exchange."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 

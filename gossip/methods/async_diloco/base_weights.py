@@ -7,8 +7,6 @@ A worker with weights w and base b turns its pseudo-gradient d for a block into 
 Each of the M workers, including the sender, adds p / M to b and w. This module never communicates or waits for a GPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import torch

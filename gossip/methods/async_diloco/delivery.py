@@ -8,8 +8,6 @@ longer buffered, fetches a peer's global weights and sequence numbers. Each bloc
 The protocol never blocks and keeps only process-local state, so a killed worker loses only its undelivered packets.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Iterator

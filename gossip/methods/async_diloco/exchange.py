@@ -4,8 +4,6 @@ A *packet* is a compressed outer update for one block of the weights. Every work
 weights, called the *base*, which accumulates all packets. Its local weights are the base plus its unsent progress.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Iterable

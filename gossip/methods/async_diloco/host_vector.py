@@ -1,7 +1,5 @@
 """Offloads DiLoCo's outer optimizer state to host memory between updates, to save GPU memory."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

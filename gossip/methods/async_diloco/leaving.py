@@ -3,8 +3,6 @@
 Finished workers wait until they all have the same global weights, so the final model never has to be transferred.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,15 +1,12 @@
 """Options of `async_diloco`, and the buffer sizes and communication schedule derived from them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from fractions import Fraction
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import torch
 from pydantic import Field
-from typing_extensions import Self
 
 from gosgd.gossip.communication.transports.vector_layout import MAX_DEFAULT_BLOCKS
 from gosgd.gossip.communication_matrices import CENTER, DiLoCoUpdate, Schedule, SyncMixing, worker_rows

@@ -13,8 +13,6 @@ IsoLoCo (arXiv 2607.03011) orthogonalizes the mean over workers. Here each sende
 Error feedback would delay these updates, so they are instead divided by c, the fraction that survives compression.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple

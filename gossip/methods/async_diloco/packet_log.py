@@ -1,7 +1,5 @@
 """Tracks which compressed updates (packets) a worker has applied, and keeps recent ones to resend to its peers."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A packet contains a header, the block's unquantized module buffers, and one or t
 and group scales of the update. The second plane quantizes the residual of the first.
 """
 
-from __future__ import annotations
-
 import itertools
 import struct
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Training that the weights in a checkpoint lack: packets in transit, and the state of the outer optimizer."""
 
-from __future__ import annotations
-
 import logging
 import zlib
 from collections.abc import Iterable

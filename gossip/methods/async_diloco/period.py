@@ -1,7 +1,5 @@
 """Decides when each part of the weights is sent, and adapts the send interval and bit width to the bandwidth."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import statistics

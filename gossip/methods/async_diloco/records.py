@@ -1,7 +1,5 @@
 """Message types of `async_diloco` and their encoding: compressed updates, acknowledgements and full weight blocks."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from enum import IntEnum

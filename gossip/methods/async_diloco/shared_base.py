@@ -1,7 +1,5 @@
 """Connects `BaseWeights` (tensors on the device) to `Delivery`, which broadcasts updates as bytes in host memory."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import statistics

@@ -5,8 +5,6 @@ local gradient. Here the local gradient stays in `parameter.grad` until all work
 worker failure the survivors recompute only the failed worker's samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

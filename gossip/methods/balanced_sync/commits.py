@@ -8,8 +8,6 @@ its pending result too; otherwise the all-reduce is repeated.
 This module never blocks, so that tests can explore every interleaving.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple

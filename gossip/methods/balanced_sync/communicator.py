@@ -4,8 +4,6 @@ An NCCL kernel waits forever for a failed peer, which blocks any thread that syn
 thread can do that anywhere, such as in `.item()` or in `cudaFree` under memory pressure, so another thread must abort.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

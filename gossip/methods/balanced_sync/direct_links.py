@@ -3,8 +3,6 @@
 gloo passes each message through two extra threads, which adds milliseconds of latency when all CPUs are busy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import selectors

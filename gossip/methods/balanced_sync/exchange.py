@@ -4,8 +4,6 @@ Every row of the mixing matrix K is (0, n_1/N, ..., n_M/N), where worker m compu
 rounding, the update therefore equals single-process training on the whole batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

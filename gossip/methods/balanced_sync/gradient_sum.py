@@ -8,8 +8,6 @@ Each attempt has the following phases. A `GroupBrokenError` in any phase starts 
     commit          confirm with an all-gather that every worker has the result, then set `.grad`; see commits.py
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import struct

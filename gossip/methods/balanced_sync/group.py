@@ -1,7 +1,5 @@
 """A process group that can be aborted at any time. It uses gloo, plus NCCL if every worker has a separate GPU."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

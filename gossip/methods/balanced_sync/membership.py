@@ -11,8 +11,6 @@ while training:
 membership.leave(...)
 """
 
-from __future__ import annotations
-
 import base64
 import logging
 import time

@@ -10,17 +10,13 @@ Jajodia and Mutchler 1990). After a network partition, at most one side therefor
 This module never blocks, so that tests can explore every interleaving.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from pydantic import BaseModel, ConfigDict
 
 from gosgd.gossip.communication.membership.failure_detector import Liveness
 from gosgd.gossip.communication.membership.member import WorkerId
-
-Voter = TypeVar("Voter")
 
 
 class QuorumEntry(NamedTuple):
@@ -239,7 +235,7 @@ _LIVENESS_DESCRIPTIONS = {
 }
 
 
-def has_majority(
+def has_majority[Voter](
     members: Sequence[Voter], candidates: Collection[Voter], liveness: Mapping[Voter, Liveness], needs_member: bool
 ) -> bool:
     """Return whether `candidates` include a majority of an earlier process group's `members`, to prevent split brain.

@@ -4,8 +4,6 @@ Every worker must compute the same split from the same measurements, so this mod
 reproducible under IEEE 754.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Mapping, Sequence

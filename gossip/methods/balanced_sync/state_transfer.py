@@ -1,7 +1,5 @@
 """Broadcasts the training state to workers that are joining or have fallen behind."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

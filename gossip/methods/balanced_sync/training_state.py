@@ -1,7 +1,5 @@
 """The state that `balanced_sync` keeps identical on all workers: weights, buffers, optimizers and shared objects."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol
 

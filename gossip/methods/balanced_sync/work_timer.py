@@ -1,7 +1,5 @@
 """Times a worker's forward and backward passes. On a GPU it uses events to avoid host synchronization."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -12,8 +12,6 @@ so a message with mass lambda lowers the receiver's part of the error by g = 2 a
 rho messages per step, and sends when g is larger than for its previous messages.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import NamedTuple

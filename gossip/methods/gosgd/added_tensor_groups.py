@@ -5,8 +5,6 @@ separate gossip job in which that worker starts with all the push-sum weight. Al
 even before their scripts have the tensors, because any worker may end up holding the final averaged model.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -24,8 +24,6 @@ In terms of the masses before the push, a message from s to r has a = lambda_s /
 matrix K = I + a (e_r e_s^T - e_r e_r^T). Equation (2.11) of the thesis differs, but does not conserve the weighted sum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gosgd.gossip.communication.membership.member import State

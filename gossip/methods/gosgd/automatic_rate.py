@@ -9,8 +9,6 @@ A worker that pushes less often than its peers accumulates push-sum weight, so a
 worker publishes its measurements, and computes rho from all published values without blocking.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

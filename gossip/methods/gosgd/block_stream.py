@@ -6,8 +6,6 @@ also send the same block over the same distance at about the same time, so each 
 the masses nearly equal, which lowers the consensus error.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Hashable, Sequence

@@ -14,8 +14,6 @@ claims unchanged, and the claims sum to the held and in-flight mass if all worke
 A checksum verifies that agreement.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from dataclasses import dataclass

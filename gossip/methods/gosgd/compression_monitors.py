@@ -3,8 +3,6 @@
 On a GPU, each result is read once it is ready, so the host never waits for one during a step.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Simulates how closely push-sum gossip keeps the workers' weights together, with fixed or adaptive peer selection."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Measures a worker's time per local step and per message."""
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median
 

@@ -1,7 +1,5 @@
 """The public `GoSGD` class: gossip with optimizer hooks, multi-host support and tensors added during training."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path

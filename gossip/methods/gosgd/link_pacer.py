@@ -10,8 +10,6 @@ which a transfer leaves the link idle: those of its request and of TCP's slow st
 The same measurement for a single peer limits the traffic to a host whose link is slower than the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Each message is tagged with its sender's number of loads. If the receiver's diff
 keeps its own values of the loaded tensors. Once all workers have loaded, no mass has the earlier values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from gosgd.gossip.communication.membership.mailboxes import MailboxReader, MailboxWriter

@@ -1,14 +1,11 @@
 """Options of `gosgd`, with its communication matrices and simulations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import torch
 from pydantic import AfterValidator, Field, model_validator
-from typing_extensions import Self
 
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Simulation
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS

@@ -1,7 +1,5 @@
 """The weights in GoSGD's messages: copies a block into a message buffer, and averages a received one into the model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -4,8 +4,6 @@ Each function takes the sorted ranks of the available peers, the sender's rank, 
 returns one of the ranks, or None if there are none. The `adaptive` topology is separate; see adaptive_peers.py.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect
 from collections.abc import Callable, Sequence

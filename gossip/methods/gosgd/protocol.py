@@ -12,8 +12,6 @@ On a GPU, the announcement is deferred until the copy completes, and the acknowl
 completion_queue.py). The worker's mass changes as soon as the operation is enqueued, before peers can see the change.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Push policies: when a gossip worker sends its weights, and to which peer."""
 
-from __future__ import annotations
-
 import math
 import random
 from abc import ABC, abstractmethod

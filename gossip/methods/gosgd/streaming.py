@@ -4,8 +4,6 @@ If a copy of the weights takes d steps to send, it arrives d steps old. Each of 
 leaves, and is only d / N steps old on arrival.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Generator, Iterator
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Runs algorithm.py on one flat vector: builds its queue and policy, and drives it from a worker's life cycle."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

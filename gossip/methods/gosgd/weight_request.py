@@ -1,7 +1,5 @@
 """Divergence recovery for gossip: the worker rejoins to receive a peer's weights, but keeps its push-sum weight."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from torch import Tensor

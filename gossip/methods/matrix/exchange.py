@@ -4,8 +4,6 @@ After a local step, the stacked weights of the M workers are multiplied by a row
 the central variable, kept by worker 0. A column-stochastic matrix runs as push-sum (gosgd.gossip.schedules.push_sum).
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from functools import partial

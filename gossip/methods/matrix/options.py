@@ -1,7 +1,5 @@
 """Options of the `matrix` exchange method, and validation of its topology."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math
@@ -9,7 +7,7 @@ import os
 from collections.abc import Callable, Generator, Sequence
 from datetime import timedelta
 from fractions import Fraction
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import (
     ConfigDict,
@@ -21,7 +19,6 @@ from pydantic import (
     model_serializer,
     model_validator,
 )
-from typing_extensions import Self
 
 from gosgd.gossip.communication_matrices import Matrix, Mix, PushSumMix, Schedule, SyncMixing, matrix_at
 from gosgd.gossip.compression.loading import Compression
@@ -150,7 +147,7 @@ class MatrixConfig(OverlappingConfig):
         return self
 
     # Omit unset options when the config is copied, or their defaults would be passed to the user's topology function.
-    def __iter__(self) -> Generator[tuple[str, Any], None, None]:
+    def __iter__(self) -> Generator[tuple[str, Any]]:
         return ((key, value) for key, value in super().__iter__() if not self._is_unset(key))
 
     @model_serializer(mode="wrap")

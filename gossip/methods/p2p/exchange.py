@@ -1,7 +1,5 @@
 """The `PeerToPeer` exchange, which passes the records of its channels to the hooks of a `PeerRule`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Shutdown for `p2p`: workers complete their open exchanges, and one of them computes the mean of all models."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Implements the `link` argument of a `PeerRule` with one bounded queue per peer."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Recycles model-sized host memory, because touching new pages costs several times as much as a copy."""
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 

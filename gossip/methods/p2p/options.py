@@ -1,7 +1,5 @@
 """Options of `p2p`, and the neighbours and buffer sizes derived from them."""
 
-from __future__ import annotations
-
 import math
 import os
 from typing import Any, ClassVar, Literal

@@ -1,7 +1,5 @@
 """The wire format of `p2p`: a JSON header, followed by the raw bytes of each tensor. Nothing is pickled."""
 
-from __future__ import annotations
-
 import json
 import math
 import struct

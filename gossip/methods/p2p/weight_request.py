@@ -1,7 +1,5 @@
 """Fetches a peer's weights for a worker that has restarted, joined late or diverged."""
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -1,7 +1,5 @@
 """The copy of the weights that a rule's hooks work on."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 

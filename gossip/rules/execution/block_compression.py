@@ -1,7 +1,5 @@
 """Applies `exchange.compress` to the `mix` calls of one block, and keeps their compressors and error feedback."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs one instance of an update rule on one block of the weights, blocking or in the background."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -6,8 +6,6 @@ because gloo aborts on a message size mismatch and NCCL does not detect it. Unli
 synchronize all workers.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Builds an `UpdateRule` from the `rule` option, and checks that the rule supports the topology."""
 
-from __future__ import annotations
-
 import copy
 import difflib
 import functools

@@ -3,8 +3,6 @@
 Error feedback delivers an update in many small parts. Rounding the weights after each would lose most of them.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gosgd.gossip.rules.base import UpdateRule

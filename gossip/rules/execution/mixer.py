@@ -1,7 +1,5 @@
 """Implements the `mix` function that is passed to the hooks of an update rule."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Unlike `FlatParameters.vector`, these have no padding, no buffers and no memory 
 means and top-k selections.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

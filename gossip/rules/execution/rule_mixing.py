@@ -3,8 +3,6 @@
 Overlapped exchanges run one after the other, so that all ranks issue their dependent rounds in the same order.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import sys

@@ -1,7 +1,5 @@
 """Calls the hooks of an update rule for one worker, and keeps the rule's state."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A hook that sees the final, unscaled gradients of every optimizer step, also with a closure or a `GradScaler`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Gives a worker access to the consensus model (the average of all workers' weights) during training."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Publishes weight snapshots for other workers to read, and averages the snapshots into the consensus model."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

@@ -3,8 +3,6 @@
 Reading the consensus model must not block on other workers, so all workers publish their weights periodically.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs torch.distributed operations, and the arithmetic between them, concurrently with the training step."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import threading

@@ -1,7 +1,5 @@
 """DistributedDataParallel for a model and the modules that are trained with it."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections.abc import Callable, Sequence

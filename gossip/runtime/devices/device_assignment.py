@@ -1,7 +1,5 @@
 """Usable accelerators of this host, and their assignment to workers."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

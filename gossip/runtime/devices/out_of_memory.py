@@ -1,7 +1,5 @@
 """GPU memory statistics and detection of out-of-memory errors."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Broadcasts built-in Python values safely. torch's `broadcast_object_list` can unpickle arbitrary code."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """Keeps several chunks of a transfer in flight, so that the link stays busy during latency and arithmetic."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Warns if error feedback keeps growing, because the compressor then withholds much of the training."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Recovers a worker whose weights have diverged, or raises `DivergedError` if recovery is impossible."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections import deque

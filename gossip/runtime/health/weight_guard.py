@@ -1,7 +1,5 @@
 """Checks a worker's weights after each step, and replaces them if they are non-finite or have exploded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gosgd.gossip.runtime.health.recovery import DivergedError, Recovery, RecoveryResult

@@ -1,7 +1,5 @@
 """Lets workers wait for an evaluation of any duration, for as long as the evaluating worker sends heartbeats."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """All-gathers a small value from the initial workers before training, without needing a process group."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Module and optimizer hooks that trigger weight exchanges from an unmodified training loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

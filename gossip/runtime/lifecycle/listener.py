@@ -1,7 +1,5 @@
 """Callbacks that tell the launcher when an `Exchange` in a user's script starts and finishes training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

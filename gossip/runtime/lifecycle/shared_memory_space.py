@@ -4,8 +4,6 @@ The size is known before launch for a YAML job, and when the exchange is built f
 it picks the location for all workers: /dev/shm or, if that is too small (as in Docker), the temporary directory.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -4,8 +4,6 @@ Taking over the loss scaling, as update rules do, would break wrappers of the op
 clipping. A skipped step runs no hook, so it is inferred from the loss scale of the next one.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import traceback

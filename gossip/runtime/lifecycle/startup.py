@@ -3,8 +3,6 @@
 This one-time barrier keeps the first process from training alone for several seconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -5,8 +5,6 @@ and then publishes the worker's current step. All workers continue up to the hig
 that none hangs in a collective. The training thread does not access the store until a stop is requested.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Decides at which step a worker stops after a signal: immediately, or at a step agreed with all workers."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -1,9 +1,7 @@
 """Traits of `balanced_sync`: synchronous training that continues when any worker fails."""
 
-from __future__ import annotations
-
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.runtime.traits.base import Checkpoint, CheckpointStore
+from gosgd.gossip.runtime.traits.base import CheckpointStore
 from gosgd.gossip.runtime.traits.peers import FaultTolerantTraits
 from gosgd.utils.errors import UserError
 
@@ -36,7 +34,7 @@ class BalancedTraits(FaultTolerantTraits):
         """Read a checkpoint after a restart too, as a fallback in case no live peer has the training state."""
         return resume or restarted
 
-    def find_checkpoint(self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
+    def find_checkpoint[Checkpoint](self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
         """Read the checkpoint with the most steps."""
         return store.furthest() if resume else None
 

@@ -1,17 +1,14 @@
 """`MethodTraits`, the interface that keeps launchers and trainers independent of the specific exchange method."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, ClassVar, Literal, Protocol, TypeVar
+from typing import Any, ClassVar, Literal, Protocol, Self
 
 import torch
 from torch import Tensor
-from typing_extensions import Self
 
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
@@ -22,8 +19,6 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
-
-Checkpoint = TypeVar("Checkpoint")
 
 
 @dataclass(frozen=True)
@@ -59,7 +54,7 @@ class JobCannotContinueError(Exception):
     """The job has hit an unrecoverable failure. The message tells the user how to proceed."""
 
 
-class CheckpointStore(Protocol[Checkpoint]):
+class CheckpointStore[Checkpoint](Protocol):
     """Read access to all workers' checkpoints, provided by the trainer."""
 
     def newest(self) -> Checkpoint | None:
@@ -242,7 +237,7 @@ class MethodTraits:
         """Return whether this process loads a checkpoint, given that the job resumes or this worker was restarted."""
         return resume or restarted
 
-    def find_checkpoint(self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
+    def find_checkpoint[Checkpoint](self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
         """Select and read this worker's checkpoint. Every worker must call this, even if `resume` is False."""
         return store.newest() if resume else None
 

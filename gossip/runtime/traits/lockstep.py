@@ -1,7 +1,5 @@
 """Traits of synchronous methods such as `fully_sync` and `persyn`, whose workers share one process group."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import cached_property
@@ -14,7 +12,7 @@ from gosgd.gossip.runtime.job import COLLECTIVE_TIMEOUT_S, Job
 from gosgd.gossip.runtime.lifecycle.evaluation_barrier import EvaluationBarrier
 from gosgd.gossip.runtime.lifecycle.stop_barrier import StopBarrier
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy, SynchronizedStopPolicy
-from gosgd.gossip.runtime.traits.base import Checkpoint, CheckpointStore, Failure, MethodTraits, Participant, Reaction
+from gosgd.gossip.runtime.traits.base import CheckpointStore, Failure, MethodTraits, Participant, Reaction
 from gosgd.utils.errors import UserError
 
 
@@ -87,7 +85,7 @@ class LockstepTraits(MethodTraits):
 
     # ---- called by each worker
 
-    def find_checkpoint(self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
+    def find_checkpoint[Checkpoint](self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
         """Load a checkpoint from the same step on all workers. Rank 0 decides whether to resume, and from where."""
         exchange = self._exchange
         workers = exchange.job.workers

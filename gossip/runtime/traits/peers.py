@@ -1,7 +1,5 @@
 """Traits of GoSGD, `async_diloco` and `p2p`, whose workers exchange asynchronous peer-to-peer messages."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

@@ -1,7 +1,5 @@
 """Traits of the parameter-server methods `downpour` and asynchronous `easgd`."""
 
-from __future__ import annotations
-
 import threading
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, root

@@ -1,7 +1,5 @@
 """Gives the baselines more time, to find two budgets that enclose the time in which the first reaches the winner."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`gosgd compare`: train all rows for the same time, give the baselines more time, and write the verdict."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Chooses the settings of each row of a comparison for the cluster, and predicts its step time."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Trains a job for a few steps, because only then are a loop's model, batch size and metrics known."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

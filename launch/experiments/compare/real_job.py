@@ -1,7 +1,5 @@
 """Derives the job of the trials from the real job, and gives the real job the settings of the winner."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

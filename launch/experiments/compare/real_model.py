@@ -4,8 +4,6 @@ A process of its own builds the model, because a loop may do anything before `wo
 job's file and the file for the answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The scores of a comparison's rows, which of them wins, and whether the job has learned enough to tell."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

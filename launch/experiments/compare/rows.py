@@ -1,7 +1,5 @@
 """The names of a comparison's rows, and a row: a method with its settings and the steps that fit into its budget."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Trains the rows of a comparison within their budgets, and chooses the optimizer that they share."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

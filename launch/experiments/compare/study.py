@@ -1,7 +1,5 @@
 """Writes the rows of a comparison as the variants of a sweep file, and trains them with that sweep."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

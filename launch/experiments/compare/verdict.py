@@ -1,7 +1,5 @@
 """Words the answer of a comparison, with everything that qualifies it."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import shlex

@@ -1,7 +1,5 @@
 """Builds the combinations of method and communication rate that `gosgd consensus` compares."""
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Checks whether a consensus error has reached its stationary value."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

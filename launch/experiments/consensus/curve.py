@@ -1,7 +1,5 @@
 """The consensus error over time for one method and communication rate."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -3,8 +3,6 @@
 Every worker finishes a step before any worker starts the next, so that the results are comparable with the simulator's.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

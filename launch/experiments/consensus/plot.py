@@ -1,7 +1,5 @@
 """Plots the results of `gosgd consensus`, with one panel per communication rate."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Results of `gosgd consensus` as a table and as JSON."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig

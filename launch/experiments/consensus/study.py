@@ -1,7 +1,5 @@
 """Simulates the consensus error of methods and compares it with theory (`gosgd consensus`)."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import resource

@@ -1,7 +1,5 @@
 """Recommends an exchange method for a cluster, in `gosgd explain` and in docs/guide/choosing_a_method.md."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

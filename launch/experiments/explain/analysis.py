@@ -1,7 +1,5 @@
 """The second part of `gosgd explain`: a job's memory, mixing matrix and consensus error."""
 
-from __future__ import annotations
-
 import math
 import sys
 from pathlib import Path

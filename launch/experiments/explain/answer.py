@@ -1,7 +1,5 @@
 """The first part of `gosgd explain`: the recommended method, and the costs of the job on the cluster."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Predicted inter-node traffic and step time of a job compared with DDP, for `gosgd explain`."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator

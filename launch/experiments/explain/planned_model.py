@@ -1,7 +1,5 @@
 """Builds a job's model for `gosgd explain`, and reads the data only if the model's size depends on it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

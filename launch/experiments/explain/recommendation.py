@@ -1,7 +1,5 @@
 """The first lines of `gosgd explain`: the `exchange` section that suits a cluster, and its step time beside DDP's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gosgd.gossip.methods import METHODS
@@ -49,7 +47,7 @@ def recommend(
     if is_assumed or optimizer in ("adam", "adamw"):
         cluster = cluster._replace(orthogonalization_steps=orthogonalization_steps(dry_run, flat is not None, step_s))
     advised_cluster = cluster._replace(gpus_per_worker=gpus) if layout else cluster
-    sections = dict(run) | {"simulate": options}
+    sections: dict[str, Any] = dict(run) | {"simulate": options}
     sections |= {name: sections[name].model_copy(update=changes) for name, changes in layout.items()}
     rules, jobs, errors = [], {}, []
     for rule in (rule.filled_in(advised_cluster) for rule in advice_for(advised_cluster)):

@@ -1,7 +1,5 @@
 """Period, spectral gap and topology plots of a sequence of mixing matrices, for `gosgd explain`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

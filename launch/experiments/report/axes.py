@@ -1,7 +1,5 @@
 """Matplotlib layout, scale and legend helpers for the report. Legends are always placed outside the axes."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Draws all plots of a report, as PNG and as PDF."""
 
-from __future__ import annotations
-
 import io
 import re
 import warnings

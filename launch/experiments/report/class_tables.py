@@ -1,7 +1,5 @@
 """Per-class accuracy and the confusion matrix as a table, for `gosgd evaluate` and the report."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Assigns each group of runs a colour, used consistently in the report's tables and plots."""
 
-from __future__ import annotations
-
 import colorsys
 
 _PALETTE = ("1f77b4", "ff7f0e", "2ca02c", "d62728", "9467bd", "8c564b", "e377c2", "3a3a3a", "bcbd22", "17becf")

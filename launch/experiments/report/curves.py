@@ -1,7 +1,5 @@
 """Learning curves over steps, time and bytes sent, and their mean and standard deviation across seeds."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Sequence

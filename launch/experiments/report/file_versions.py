@@ -1,7 +1,5 @@
 """Distinguishes runs that were trained with different versions of the user's code or data."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Plots that compare configurations, each averaged over its seeds: final metrics and learning curves."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -385,7 +383,8 @@ def _draw_workers(panels: Sequence[Axes], columns: Sequence[_PlotColumn], run: R
 def _add_legend_below(figure: Figure, groups: Sequence[SeedGroup]) -> None:
     max_chars = int(figure.get_figwidth() * 72 / (_CHAR_WIDTH_EM * matplotlib.rcParams["legend.fontsize"]))
     labels = [axes.wrap_label(_legend_label(group), min(60, max_chars - 8)) for group in groups]
-    handles = [Line2D([], [], **_line_style(group.number) | {"markersize": 5}) for group in groups]
+    larger: dict[str, Any] = {"markersize": 5}
+    handles = [Line2D([], [], **_line_style(group.number) | larger) for group in groups]
     max_label_length = max(len(line) for label in labels for line in label.split("\n"))
     ncols = min(5, max_chars // (max_label_length + 8))
     legend = figure.legend(handles, ["?"] * len(labels), loc="outside lower center", ncols=ncols)

@@ -1,7 +1,5 @@
 """Groups runs that differ only in their seed, and labels each group by its distinguishing configuration keys."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Sequence

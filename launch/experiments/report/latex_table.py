@@ -1,7 +1,5 @@
 """Formats the results table of `gosgd report` as LaTeX."""
 
-from __future__ import annotations
-
 import itertools
 import unicodedata
 from collections.abc import Iterable, Sequence

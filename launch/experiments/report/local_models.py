@@ -1,7 +1,5 @@
 """Averages evaluation metrics across workers, each of which evaluates its own copy of the model."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Footnotes for the tables of a report."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from statistics import fmean

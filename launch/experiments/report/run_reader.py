@@ -4,8 +4,6 @@ The run may still be in progress: incomplete lines and missing files are skipped
 code of the run is imported or unpickled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Describes the simulated cluster of a run in one line."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

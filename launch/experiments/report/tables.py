@@ -1,7 +1,5 @@
 """Builds result tables, per run and averaged over seeds, for the HTML page, the terminal and CSV files."""
 
-from __future__ import annotations
-
 import csv
 import io
 import math

@@ -1,7 +1,5 @@
 """Parses a goal such as `--target accuracy=0.9`, and finds the first evaluation that reaches it."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping

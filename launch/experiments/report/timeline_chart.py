@@ -1,7 +1,5 @@
 """Plots of where a run's time goes: each worker's totals and traffic, and the timeline of its first steps."""
 
-from __future__ import annotations
-
 import numpy as np
 from matplotlib.ticker import EngFormatter, MaxNLocator
 

@@ -1,7 +1,5 @@
 """Reads the workers' `timeline.json` files onto one time axis, and exports them as a Chrome trace for Perfetto."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Iterator

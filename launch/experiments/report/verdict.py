@@ -1,7 +1,5 @@
 """The result of `gosgd compare` as its table and its figure show it. docs/reference/experiments.md has the fields."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import statistics

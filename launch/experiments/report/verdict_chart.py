@@ -4,8 +4,6 @@ It shows final scores, not learning curves. A run's learning rate decays towards
 of a long run is worse than the end of a shorter one.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import matplotlib.figure

@@ -1,7 +1,5 @@
 """Per-worker plots. Each chart draws one run into a row of subplots."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

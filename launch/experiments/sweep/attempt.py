@@ -4,8 +4,6 @@ The arguments are the sweep directory, the run name and the PID of the parent sw
 such parent, so it omits the PID and updates the sweep's report itself.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

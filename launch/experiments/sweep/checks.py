@@ -1,7 +1,5 @@
 """Validates all runs of a sweep before any of them starts, and estimates their resource requirements."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import math

@@ -8,8 +8,6 @@ A sweep file is a training configuration with five extra keys. The first three a
     target: a goal such as `accuracy=0.9`. The report shows how long each run takes to reach it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import itertools

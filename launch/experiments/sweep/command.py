@@ -1,7 +1,5 @@
 """Top-level flow of `gosgd sweep`: plan, validate, tune, train and compare the runs."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Sequence

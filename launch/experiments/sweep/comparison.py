@@ -1,7 +1,5 @@
 """Writes the tables and the HTML report that compare the runs of a sweep."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path

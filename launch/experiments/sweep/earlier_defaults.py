@@ -4,8 +4,6 @@ As when a run is resumed, a key that the user has not set keeps its stored value
 whose default has changed, because any other difference means that the user has removed a setting.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Mapping, Sequence

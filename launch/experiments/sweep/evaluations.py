@@ -1,7 +1,5 @@
 """The default evaluation interval of a sweep, which gives every run a learning curve."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

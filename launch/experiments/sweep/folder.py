@@ -9,8 +9,6 @@ launchable/NAME.yaml              that run as a job for a real cluster
 tuning/                           the runs of the hyperparameter search, in the same layout
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """Displays sweep progress: one line per completed run, and a progress bar with the step of each active run."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shutil
@@ -9,9 +7,9 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Self
 
 from tqdm import tqdm
-from typing_extensions import Self
 
 from gosgd.launch.experiments.sweep.runs import State, SweepRun
 from gosgd.launch.output import metric_format, number

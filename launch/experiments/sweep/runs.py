@@ -1,7 +1,5 @@
 """One run of a sweep: its files and its state."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

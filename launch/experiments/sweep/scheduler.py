@@ -1,7 +1,5 @@
 """Trains the runs of a sweep on this machine, as many in parallel as its GPUs, CPUs and memory allow."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

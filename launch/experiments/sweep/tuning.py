@@ -1,7 +1,5 @@
 """Selects the best hyperparameters of each grid search in a sweep, from trial runs on validation data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

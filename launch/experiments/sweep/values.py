@@ -1,7 +1,5 @@
 """Parses swept values on the command line in Hydra's syntax: `a,b`, `choice(a,b)` and `range(0,3)`."""
 
-from __future__ import annotations
-
 import math
 import re
 from decimal import Decimal

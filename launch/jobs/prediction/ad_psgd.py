@@ -1,7 +1,5 @@
 """Traffic and step time of `p2p` with AD-PSGD, whose rate follows from the round trips of its requests."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

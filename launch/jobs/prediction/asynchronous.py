@@ -1,7 +1,5 @@
 """Traffic and step time of the methods whose workers do not wait for each other."""
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

@@ -1,7 +1,5 @@
 """A simulated clock on which one process replays the communication of all workers, without training."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from functools import cached_property

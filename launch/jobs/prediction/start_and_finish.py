@@ -1,7 +1,5 @@
 """The time for which a new job transfers weights before its first step and after its last one."""
 
-from __future__ import annotations
-
 from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.downpour import DownpourConfig

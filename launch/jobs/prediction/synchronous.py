@@ -1,7 +1,5 @@
 """Traffic and step time of the methods whose workers wait for each other."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque

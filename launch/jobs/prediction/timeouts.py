@@ -1,7 +1,5 @@
 """Checks whether `exchange.timeout_s` is long enough for the transfers of a synchronous job."""
 
-from __future__ import annotations
-
 import math
 
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig

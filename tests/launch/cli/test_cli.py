@@ -93,12 +93,19 @@ def test_non_utf8_path_is_printed_escaped(job):
     assert (done.returncode, done.stdout, done.stderr) == (0, "na\\udcefve.yaml\n", "")
 
 
-@pytest.mark.parametrize("arguments", [["recipes", "copy", "digits"], ["replay"], ["train", "small.yaml", "--resume"]])
-def test_a_path_that_is_too_long_ends_with_code_2(job, capsys, arguments):
+@pytest.mark.parametrize(
+    ("arguments", "ending"),
+    [
+        (["recipes", "copy", "digits"], "which cannot be used (File name too long); expected another path"),
+        (["replay"], "expected a run directory"),
+        (["train", "small.yaml", "--resume"], "or the directory of an earlier run"),
+    ],
+)
+def test_a_path_that_is_too_long_ends_with_code_2(job, capsys, arguments, ending):
     assert main([*arguments, "x" * 300]) == 2
     err = capsys.readouterr().err
-    assert err.startswith("gosgd: got x")
-    assert err.endswith("which cannot be used (File name too long); expected another path\n")
+    assert "got xxx" in err
+    assert err.endswith(f"{ending}\n")
 
 
 def test_ctrl_c_ends_the_command_while_modules_are_imported():

@@ -375,7 +375,7 @@ def test_launch_does_not_overwrite_config_of_queued_job(slurm, capsys):
         (["exchange.roh=0.1"], r"exchange\.roh: got an unknown key"),
         (["exchange={method: easgd, beta: 3}"], r"override 'exchange=\{.*\}': exchange: "),
         (["--time", "soon"], "--time: got 'soon', expected minutes"),
-        (["--tme", "10"], r"gosgd launch slurm: got --tme 10, which is unknown; did you mean '--time'\?"),
+        (["--tme", "10"], r"gosgd launch slurm: got --tme, which is unknown; did you mean '--time'\?"),
         (["--time", "2"], r"--time: got 2, expected more than --signal-before \(120 s\)"),
         (["--signal-before", "10"], r"--signal-before: got 10, expected at least run\.grace_s = 30"),
         (["--signal-before", "soon"], r"--signal-before: got 'soon', expected a time such as 30s, 10m or 1\.5h"),

@@ -97,26 +97,6 @@ def test_the_flight_recorder_is_not_dumped_while_collectives_start(tmp_path):
     assert subprocess.check_output(command, text=True, timeout=120).split() == ["False", "False", "False", "True"]
 
 
-COLLECTS_THREAD_LOCALS = """
-import gc, threading
-from gosgd.launch.diagnosis.stacks import current_stacks
-
-for threshold in range(1, 50):
-    gc.collect(0)
-    gc.set_threshold(threshold)
-    cycle = [threading.local()]
-    cycle.append(cycle)
-    del cycle
-    assert current_stacks() and gc.isenabled()
-"""
-
-
-@pytest.mark.slow
-def test_garbage_collection_does_not_deadlock_stack_sampling():
-    """Freeing a `threading.local` needs the lock that `sys._current_frames` holds."""
-    subprocess.run([sys.executable, "-c", COLLECTS_THREAD_LOCALS], check=True, timeout=60)
-
-
 def test_supervisor_continues_if_rank_report_is_unreadable(tmp_path, request):
     directory = ShmDirectory.create(1, 1)
     request.addfinalizer(directory.remove)

@@ -137,7 +137,7 @@ def test_run_stores_pickled_objects_and_reports_unloadable_files(store, tmp_path
     with pytest.raises(ValueError, match="pickle: cannot be loaded"):
         import_object(path)
     file = file.rename(file.with_name(file.name.replace(sys.implementation.cache_tag, "cpython-39")))
-    with pytest.raises(ValueError, match="use the version of Python"):
+    with pytest.raises(ValueError, match="saved by another Python version"):
         import_object(path)
     file.unlink()
     with pytest.raises(ValueError, match="its file is not in objects/"):

@@ -24,7 +24,8 @@ def test_dataloader_worker_survives_simultaneous_signals():
     """The signal arrives twice, because torchrun forwards the one that systemd has already sent to every process."""
     before = signal.signal(signal.SIGTERM, lambda *_: None)  # like a worker, which finishes its step first
     try:
-        loader = DataLoader(range(20), batch_size=1, num_workers=1, worker_init_fn=partial(init_worker, None, None))
+        initialize = partial(init_worker, None, None)
+        loader = DataLoader(range(20), num_workers=1, worker_init_fn=initialize, multiprocessing_context="fork")
         batches = iter(loader)
         next(batches)
         for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGTERM):

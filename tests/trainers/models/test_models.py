@@ -1,7 +1,5 @@
 """All models with all activations and normalizations: output shapes, parameter counts, invalid input."""
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 from types import SimpleNamespace

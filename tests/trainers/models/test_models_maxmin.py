@@ -1,7 +1,5 @@
 """MaxMin activation: identities (Blot's thesis, section 3.3) and matching the parameter count of ReLU models."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given, settings

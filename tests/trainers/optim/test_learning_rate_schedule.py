@@ -1,7 +1,5 @@
 """Learning-rate schedules, custom functions, and their application to an optimizer."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Optimizers: agreement with torch, weight decay, custom classes, restored state, invalid input."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

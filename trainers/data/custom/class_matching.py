@@ -1,7 +1,5 @@
 """Matches classes across custom datasets by name, because each torchvision `ImageFolder` numbers them independently."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Adapter for DataLoaders that control their own sample order, through a custom sampler or an `IterableDataset`."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

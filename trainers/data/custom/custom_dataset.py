@@ -1,7 +1,5 @@
 """Loads custom data from `package.module:name`, which is a Dataset, a DataLoader or a callable that returns them."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping
@@ -280,7 +278,7 @@ def dataset_labels(dataset: Any) -> Tensor | None:
         raw_labels = getattr(dataset, "targets", getattr(dataset, "labels", None))
     try:
         labels = torch.as_tensor(raw_labels)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return None
     are_class_labels = not labels.is_floating_point() and labels.dim() == 1 and len(labels) == len(dataset)
     return labels.long().cpu() if are_class_labels else None

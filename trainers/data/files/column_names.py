@@ -1,7 +1,5 @@
 """Column name normalization, and the usual names of target columns."""
 
-from __future__ import annotations
-
 import unicodedata
 
 TARGET_NAMES = ("label", "labels", "class", "target")

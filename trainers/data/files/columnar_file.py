@@ -1,9 +1,7 @@
 """Reads Parquet and Arrow files in record batches."""
 
-from __future__ import annotations
-
 import io
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import IO, Any
 
@@ -109,7 +107,7 @@ def _first_oversized_row(batch: pa.RecordBatch) -> int | None:
     return None
 
 
-def _arrow_batches(reader: Any) -> Iterator[pa.RecordBatch]:
+def _arrow_batches(reader: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     if isinstance(reader, pa.ipc.RecordBatchFileReader):
         return map(reader.get_batch, range(reader.num_record_batches))
     return iter(reader)

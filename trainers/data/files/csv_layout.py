@@ -3,8 +3,6 @@
 For text corpora, the header is recognized by known column names. For tables, it is inferred from the cell contents.
 """
 
-from __future__ import annotations
-
 import csv
 from collections import Counter
 from collections.abc import Callable, Sequence

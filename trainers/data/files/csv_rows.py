@@ -1,7 +1,5 @@
 """The rows of a CSV file with their line numbers."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterator

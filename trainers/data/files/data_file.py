@@ -1,7 +1,5 @@
 """Reads files with transparent decompression."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

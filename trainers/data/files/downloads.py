@@ -1,7 +1,5 @@
 """Locates and downloads the files of public datasets."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import logging
@@ -14,6 +12,7 @@ from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 from typing import IO
+from urllib.error import HTTPError
 
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
@@ -119,6 +118,8 @@ def _download_and_unpack(remote: RemoteFile, folder: Path) -> None:
         finally:
             archive.unlink(missing_ok=True)
     except (OSError, HTTPException) as error:
+        if isinstance(error, HTTPError):
+            error.close()  # it holds the response
         raise UserError(f"cannot download {remote.url}: {error}; get it by other means and set data.root") from error
 
 

@@ -1,7 +1,5 @@
 """Lists the files of a data folder, separating out hidden and system files."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Collection, Iterator, Sequence

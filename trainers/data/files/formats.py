@@ -1,7 +1,5 @@
 """Detects file formats and compression from magic bytes and file names."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Literal

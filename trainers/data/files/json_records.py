@@ -1,7 +1,5 @@
 """Streams records from JSON Lines and JSON files, including files that consist of one large array."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

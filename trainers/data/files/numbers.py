@@ -1,7 +1,5 @@
 """Parses table cells as numbers, including decimal commas, thousands separators and currency symbols."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable, Sequence

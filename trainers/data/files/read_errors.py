@@ -1,7 +1,5 @@
 """Error helpers shared by the file readers."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
 

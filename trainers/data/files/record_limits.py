@@ -1,7 +1,5 @@
 """Size and nesting limits for one record (a line, row or JSON value), which bound memory use while reading."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gosgd.utils.errors import UserError

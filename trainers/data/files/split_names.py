@@ -1,7 +1,5 @@
 """Common file and folder names of training, validation and test splits."""
 
-from __future__ import annotations
-
 import re
 
 TRAINING = ("train", "training")

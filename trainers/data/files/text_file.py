@@ -1,7 +1,5 @@
 """Reads text files as UTF-8, or in the encoding that the option `data.encoding` names."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import re

@@ -1,7 +1,5 @@
 """Loads CIFAR-10 and CIFAR-100 (3x32x32, 50,000 training and 10,000 test images) from the official pickle files."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import re

@@ -1,7 +1,5 @@
 """Handwritten digits from scikit-learn (1x8x8, 1,437 training and 360 test images), without a download."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 from typing import Any, Literal

@@ -1,15 +1,12 @@
 """Image classification datasets, labelled by folder (root/train/CLASS/ or root/CLASS/) or by a CSV file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self
 
 import torch
 from pydantic import model_validator
-from typing_extensions import Self
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, ImageConfig

@@ -1,7 +1,5 @@
 """Lists the images of a dataset split, using folder names as class labels."""
 
-from __future__ import annotations
-
 import os
 from array import array
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Detects the training, validation and test folders of an image dataset."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lists images whose classes are in a file, such as a CSV file with the columns `filename,label`."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """MNIST and Fashion-MNIST (28x28, 60,000 training and 10,000 test images) from idx files."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

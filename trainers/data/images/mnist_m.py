@@ -3,8 +3,6 @@
 The split into training, validation and test set follows Blot's thesis, 4.4.3.1.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Literal
 

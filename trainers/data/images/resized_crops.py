@@ -1,7 +1,5 @@
 """Applies random resized crops to a batch, reading either full-resolution image files or in-memory tensors."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

@@ -1,7 +1,5 @@
 """SVHN (street view house numbers, 3x32x32, 73,257 training and 26,032 test images) from its .mat files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

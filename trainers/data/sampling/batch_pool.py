@@ -1,7 +1,5 @@
 """Lets the asynchronous workers of a host take each other's batches, so that a straggler leaves none unused."""
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

@@ -1,7 +1,5 @@
 """Splits the held-out samples among workers for distributed evaluation."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

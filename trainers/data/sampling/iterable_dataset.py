@@ -1,7 +1,5 @@
 """Shards an `IterableDataset` across training processes and their DataLoader workers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from itertools import chain, islice

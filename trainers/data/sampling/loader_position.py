@@ -1,7 +1,5 @@
 """Resumes a pass over a DataLoader that controls its own order, and stops if samples would be lost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any

@@ -1,7 +1,5 @@
 """DataLoader worker setup: the default worker count, signal handling and the user's `worker_init_fn`."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """Order of the training samples of each worker, and random generators for augmentation and loading."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from typing import Literal, NamedTuple

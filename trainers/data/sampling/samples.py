@@ -1,7 +1,5 @@
 """A common interface for fetching batches by sample index, from in-memory tensors or from a map-style Dataset."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

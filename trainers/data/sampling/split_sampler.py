@@ -1,7 +1,5 @@
 """Divides the batches of a sampler that covers the whole data set among the processes of a job."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from itertools import islice

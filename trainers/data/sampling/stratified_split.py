@@ -1,7 +1,5 @@
 """Subsets and train-test splits that preserve the proportions of the classes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

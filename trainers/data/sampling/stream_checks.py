@@ -1,7 +1,5 @@
 """Checksums of samples, with which gosgd finds out how an `IterableDataset` behaves."""
 
-from __future__ import annotations
-
 import copy
 import zlib
 from collections.abc import Callable

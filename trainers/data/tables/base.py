@@ -1,7 +1,5 @@
 """The format-independent interface to a table file."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

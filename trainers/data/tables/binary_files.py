@@ -1,7 +1,5 @@
 """Tables in Parquet, Arrow and .npz files, and in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any

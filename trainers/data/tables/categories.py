@@ -1,7 +1,5 @@
 """Detects the categorical columns of a table and one-hot encodes them."""
 
-from __future__ import annotations
-
 import math
 import re
 import unicodedata

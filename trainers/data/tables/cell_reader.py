@@ -1,7 +1,5 @@
 """Converts table cells to features and targets, and reports the location of invalid cells."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Assigns class indices to a table's labels, and warns about suspicious labels."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Sequence
 
@@ -34,13 +32,13 @@ def assign_class_indices(
         sort_keys = np.array(numbers)
         if len(non_integers := np.flatnonzero(~np.isfinite(sort_keys) | (sort_keys != np.round(sort_keys)))):
             raise FractionalTargetError(
-                f"{origin}: the target holds {values[non_integers[0]]}, expected classes (whole numbers or text), not"
-                f" continuous values; {fix}"
+                f"{origin}: the target holds {values[int(non_integers[0])]}, expected classes (whole numbers or"
+                f" text), not continuous values; {fix}"
             )
     _, first_indices, classes = np.unique(sort_keys, return_index=True, return_inverse=True)
     if len(first_indices) < 2:
         raise UserError(f"{origin}: the target holds only {values[0]!r}, expected at least two classes; {fix}")
-    return classes.astype(np.int64), [values[index] for index in first_indices]
+    return classes.astype(np.int64), [values[index] for index in first_indices.tolist()]
 
 
 def describe_similar_spellings(names: Sequence[str]) -> str | None:
@@ -72,9 +70,11 @@ def class_label_warnings(
                 "missing", f"{name!r} is treated as a class; if it marks a missing label, remove its rows"
             )
     if len(unseen := np.flatnonzero(train_counts == 0)):
-        warnings["unseen"] = f"the class {names[unseen[0]]!r} occurs only in data.test_path, so it is never predicted"
+        warnings["unseen"] = (
+            f"the class {names[int(unseen[0])]!r} occurs only in data.test_path, so it is never predicted"
+        )
     if not warnings and np.median(rows) >= _MIN_MEDIAN_CLASS_SIZE and len(singletons := np.flatnonzero(rows == 1)):
-        warnings["single"] = f"the class {names[singletons[0]]!r} has only one row; check whether that row is data"
+        warnings["single"] = f"the class {names[int(singletons[0])]!r} has only one row; check whether that row is data"
     if len(names) >= _MIN_CLASSES_TO_WARN and 2 * len(names) > rows.sum():
         warnings["many"] = f"got {len(names):,} classes in {rows.sum():,} rows; check the column in data.target"
     return list(warnings.values())

@@ -1,7 +1,5 @@
 """Decides which column of a table holds the classes, which ones are features, and which ones are skipped."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace

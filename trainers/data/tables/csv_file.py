@@ -1,7 +1,5 @@
 """Reads CSV tables with pyarrow. Python's `csv` detects the layout, locates malformed rows and reads wide tables."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections import Counter

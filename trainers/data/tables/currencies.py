@@ -1,7 +1,5 @@
 """Strips currency symbols from price columns, and checks that each column uses a single currency."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import pyarrow as pa

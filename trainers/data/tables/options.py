@@ -1,7 +1,5 @@
 """Options of the data set `table`."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from gosgd.configs.schema_base import Field

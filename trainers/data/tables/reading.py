@@ -1,7 +1,5 @@
 """Reads table files into a feature array and a target array."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -12,6 +10,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
+from numpy.typing import NDArray
 
 from gosgd.trainers.data.files.columnar_file import ColumnarFile
 from gosgd.trainers.data.files.data_file import DataFile
@@ -89,7 +88,7 @@ def read_table(
     train = readers[0]
     feature_names = train.feature_names()
     x = _allocate_features(train.file.path, sum(reader.file.max_rows for reader in readers), len(feature_names))
-    y = np.empty(len(x), np.float64 if train.columns.has_numeric_target else np.int32)
+    y: NDArray[Any] = np.empty(len(x), np.float64 if train.columns.has_numeric_target else np.int32)
     label_to_idx = {name: index for index, name in enumerate(class_names)}
     num_rows = 0
     for reader in readers:

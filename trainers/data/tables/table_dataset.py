@@ -1,7 +1,5 @@
 """Tables of numbers and categories with a target column, from CSV, Parquet, Arrow or .npz files."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

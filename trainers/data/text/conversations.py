@@ -1,7 +1,5 @@
 """Batches chat data for fine-tuning, with the loss restricted to the assistant's answers."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

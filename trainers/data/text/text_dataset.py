@@ -1,7 +1,5 @@
 """Language modelling datasets from local files or the Hugging Face Hub. The default is Python's stdlib source."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import sysconfig

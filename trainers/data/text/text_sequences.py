@@ -1,7 +1,5 @@
 """Next-token prediction batches from a tokenized text corpus."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

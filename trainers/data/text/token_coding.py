@@ -1,7 +1,5 @@
 """Encodes and decodes token ids for the CLI commands that display text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Datasets of pretokenized files, in the formats written by nanoGPT, llm.c and `np.save`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Detects token file formats, and presents many memory-mapped files as one array."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Sequences of tokens for next-token prediction, cut from a long array that may be memory-mapped."""
 
-from __future__ import annotations
-
 import copy
 import math
 import mmap

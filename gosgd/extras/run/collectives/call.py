@@ -1,7 +1,5 @@
 """One call of a collective, and how to compute its result when ranks are missing."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Caches the results of earlier collectives, which a restarted script needs in order to catch up with its peers."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -120,7 +118,7 @@ class KeptResults:
         size, parts = encode((result.about, is_kept), result.values if result.values and is_kept else ())
         try:
             is_own = not self._board.has(result.name) and self._board.put_parts(result.name, size, parts, is_news=False)
-        except (OSError, UserError):
+        except OSError, UserError:
             if not is_kept:
                 raise
             # Drop the values. Only a restarted rank needs them, and it will report that they are missing.

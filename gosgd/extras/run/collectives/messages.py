@@ -4,8 +4,6 @@ They always use gloo, which does not require sends and receives to be posted in 
 neither tags nor a `recv` from any source.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import replace

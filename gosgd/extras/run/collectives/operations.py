@@ -10,8 +10,6 @@ A collective gets its result in the first of these ways that applies:
 If none applies, `CollectiveWork._handle_missing_result` decides what happens.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

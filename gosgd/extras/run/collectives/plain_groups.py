@@ -1,7 +1,5 @@
 """Unmodified torch process groups, for scripts that run as under torchrun. They do not survive a worker failure."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pickle

@@ -5,8 +5,6 @@ the member list. The members reuse their process group as long as this list stay
 next attempt starts with a new agreement.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import pickle

@@ -1,7 +1,5 @@
 """The state of all process groups in one process of a script."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Sequence
 from typing import Any

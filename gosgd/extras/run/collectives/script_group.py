@@ -3,8 +3,6 @@
 # torch declares several overloads of each operation, but calls only the one that takes lists and options.
 # mypy: disable-error-code="override, assignment"
 
-from __future__ import annotations
-
 import itertools
 import logging
 import pickle

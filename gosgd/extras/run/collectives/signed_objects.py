@@ -1,7 +1,5 @@
 """Signs the pickles of a script's object collectives, because gloo and NCCL do not authenticate the sender."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Marker files in the job's shared-memory directory, through which a script's workers and supervisor communicate."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

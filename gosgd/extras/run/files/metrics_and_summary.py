@@ -1,7 +1,5 @@
 """Writes a script's training metrics, evaluation results and summary to the run directory."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Mapping

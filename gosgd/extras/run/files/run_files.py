@@ -1,7 +1,5 @@
 """Groups the output files of a `gosgd run` worker, for both synchronous training and local steps."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """Measures how long a rank spends loading data in each step."""
 
-from __future__ import annotations
-
 import time
 
 

@@ -1,7 +1,5 @@
 """Copies small tensors from the GPU to the CPU without synchronizing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

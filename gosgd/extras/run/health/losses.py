@@ -1,7 +1,5 @@
 """Detects the first non-finite loss whose optimizer step corrupted the weights."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections import deque

@@ -4,8 +4,6 @@ At the same steps, each rank writes a sketch of its weights (a norm and a few el
 rank has to wait. Sketches are compared with a tolerance, because different GPUs round the same update differently.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Each batch carries the RNG states of the DataLoader worker that loaded it, which a replay restores.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import random

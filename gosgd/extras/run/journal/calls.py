@@ -1,7 +1,5 @@
 """Records the outputs of calls that a replay skips: modules with parameters, and functions like gradient clipping."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import sys

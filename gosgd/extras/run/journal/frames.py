@@ -1,7 +1,5 @@
 """The journal's storage format: JSON descriptions of values, followed by their bytes. Reading it executes no code."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import json

@@ -1,7 +1,5 @@
 """Saves and restores RNG states for the journal, because the work that a replay skips does not advance the RNGs."""
 
-from __future__ import annotations
-
 import _random
 import ctypes
 import random
@@ -76,7 +74,8 @@ class Generators:
     def read_changed(self) -> Entry:
         """Return only the RNG states that changed since the last call. A replay does not advance the others either."""
         about, parts = self.read()
-        states = [parts[0], (parts[1], about[1]), *parts[2:]]  # NumPy's index is stored separately from its words
+        # NumPy's index is stored separately from its words.
+        states: list[Any] = [parts[0], (parts[1], about[1]), *parts[2:]]
         changed = [b"" if old == new else part for old, new, part in zip(self._lasting, states, parts, strict=True)]
         self._lasting = states
         return Entry(about, changed)
@@ -86,7 +85,8 @@ class Generators:
         if python_state:
             random.setstate((3, _TWISTER_STATE.unpack(python_state), python_gauss))
         if numpy_state:
-            np.random.set_state(("MT19937", np.frombuffer(numpy_state, np.uint32), *numpy_rest))
+            state: Any = ("MT19937", np.frombuffer(numpy_state, np.uint32), *numpy_rest)
+            np.random.set_state(state)
         if torch_state:
             torch.default_generator.set_state(tensor_of(["uint8", [len(torch_state)]], torch_state))
         if device_state and self.device != CPU:

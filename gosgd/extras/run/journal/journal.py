@@ -4,8 +4,6 @@ Entries are flushed at *cuts*: the start of each step, and each gradient all-red
 entries up to the last cut, and computes everything after it. Each cut has a sequence number, its *tick*.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

@@ -4,8 +4,6 @@ An entry stores only a checksum of an object's structure. A process can rebuild 
 with the same structure, so no class is ever loaded from a file.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
@@ -143,7 +141,7 @@ def _outline_of(value: Any) -> tuple[Hashable, list[Tensor]]:
 
     Most batches and outputs are such containers, and the cache avoids pickling them in every step.
     """
-    kind = type(value)
+    kind: Any = type(value)
     if kind not in (dict, list, tuple):
         return None, []
     names, items = (tuple(value), list(value.values())) if kind is dict else ((), list(value))

@@ -1,7 +1,5 @@
 """Records the results of a script's collectives, so that a replay can repeat them without the other ranks."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from types import FrameType

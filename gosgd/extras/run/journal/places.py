@@ -1,7 +1,5 @@
 """Names for the call sites at which a script sees values. A name stays the same when other lines are edited."""
 
-from __future__ import annotations
-
 import linecache
 import zlib
 from types import CodeType, FrameType

@@ -1,7 +1,5 @@
 """State shared by all parts of the journal, and fallbacks for values that a replay cannot find."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Placeholders (`StandIns`) for tensors that a replay does not compute, and tracking of tensors derived from them."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Sequence
 from enum import IntEnum

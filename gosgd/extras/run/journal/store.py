@@ -5,8 +5,6 @@ last steps. Older frames are appended to the *tail* record in compressed blocks.
 board to move it to disk, it becomes an immutable *segment*.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import itertools

@@ -5,8 +5,6 @@ script reads into Python. A replay recomputes running sums, schedules and decisi
 from a placeholder is marked as a placeholder too.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
@@ -191,7 +189,7 @@ class ValueRecorder(TorchFunctionMode):
                     result = function(*arguments, **options)
             else:
                 result = function(*arguments, **options)
-        except (RuntimeError, IndexError):
+        except RuntimeError, IndexError:
             if not origin:
                 raise
             if kind in _IN_PLACE:  # an expanded placeholder has no memory to write to

@@ -1,7 +1,5 @@
 """Validates and describes a multi-node job that runs a user's script."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs a user's script as one worker of `gosgd run`, and converts the outcome into an exit code."""
 
-from __future__ import annotations
-
 import io
 import logging
 import math

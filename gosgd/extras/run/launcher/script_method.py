@@ -1,7 +1,5 @@
 """Chooses the exchange method for a user's script, and validates the method's options."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

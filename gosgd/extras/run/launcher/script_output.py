@@ -1,7 +1,5 @@
 """Forwards the output of a script's workers to the launcher's terminal."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The plan from which the supervisor runs a user's script."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import sys

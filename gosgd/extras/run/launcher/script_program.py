@@ -1,7 +1,5 @@
 """Turns the command line of `gosgd run` into a plan for starting, resuming or joining a job."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

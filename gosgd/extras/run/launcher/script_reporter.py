@@ -1,7 +1,5 @@
 """Reports a script process's activity to the supervisor's hang detection, and saves the model after a deadlock."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

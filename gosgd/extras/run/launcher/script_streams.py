@@ -1,7 +1,5 @@
 """Keeps a full disk from crashing a script whose stdout and stderr go to log files in the run directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any, TextIO

@@ -1,7 +1,5 @@
 """The supervisor for a user's script. It forwards the script's output, and prints each distinct traceback once."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys

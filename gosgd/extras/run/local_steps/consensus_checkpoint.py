@@ -4,8 +4,6 @@ It has no optimizer state, so that it works for any script. Like a restarted wor
 a fresh optimizer.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import NamedTuple
 

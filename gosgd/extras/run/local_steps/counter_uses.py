@@ -5,8 +5,6 @@ safe: logging it, branching on it only to log, dividing a running sum by a count
 other use counts as unsafe. The analysis follows values into the user's functions.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterable, Iterator

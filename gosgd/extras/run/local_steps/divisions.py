@@ -1,7 +1,5 @@
 """The two policies for distributing an epoch's batches among the ranks: an even split, and work stealing."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Tracks whether a DDP script's process takes part in the weight exchange. After a restart it must catch up first."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 

@@ -1,7 +1,5 @@
 """Finds the points in an arbitrary training loop at which it is safe to merge peers' weights into the model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import FrameType
 

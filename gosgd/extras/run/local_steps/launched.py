@@ -1,7 +1,5 @@
 """Adds what `gosgd run` provides to local steps: graceful shutdown, checkpoints, restarts and the run summary."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """Adapts one epoch of Lightning's Trainer to local steps and load balancing."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

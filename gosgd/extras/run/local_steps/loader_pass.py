@@ -1,7 +1,5 @@
 """An iterator over a loader's batch sampler that can switch from the script's own batches to work stealing."""
 
-from __future__ import annotations
-
 import pickle
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ A run-time check would see an unsafe use of a step counter only when it executes
 already differ, and it would be too late to disable load balancing.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 from argparse import Namespace

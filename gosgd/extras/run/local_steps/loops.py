@@ -1,7 +1,5 @@
 """Describes a script's training loop to `DDPTraining`: its epochs, its steps, and where it evaluates or saves."""
 
-from __future__ import annotations
-
 import pickle
 from abc import ABC, abstractmethod
 from collections.abc import Callable

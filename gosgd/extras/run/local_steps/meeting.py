@@ -5,8 +5,6 @@ take part in an all-reduce, including those that continue training. One rank per
 that a restarted script gets the same weights when it repeats the evaluation.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping

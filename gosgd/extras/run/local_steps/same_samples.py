@@ -1,7 +1,5 @@
 """Warns if workers train on the same samples because the script does not shard its data."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """Agrees on a step at which every rank's trainer saves during a graceful shutdown, so that no steps are lost."""
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -1,7 +1,5 @@
 """Keeps per-step LR schedulers in sync with the global step, and detects manual changes of the learning rate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Tracks the modules that a script has wrapped in DDP, and which of them the current training run exchanges."""
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Callable, Iterator, Sequence

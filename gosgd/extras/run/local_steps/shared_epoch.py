@@ -9,8 +9,6 @@ In a multi-process worker, the first process makes the claims. Each process then
 the same index in the other worker.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import pickle

@@ -1,7 +1,5 @@
 """Decides whether a training run uses load balancing (`by-speed`) or not (`equal`), and logs the decision."""
 
-from __future__ import annotations
-
 import logging
 from enum import Enum, auto
 from typing import NamedTuple

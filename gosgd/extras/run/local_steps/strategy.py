@@ -1,7 +1,5 @@
 """The local-steps strategy: DDP averages gradients only within a worker, and workers exchange weights."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Helpers for inspecting a running script's syntax tree. They never evaluate its expressions or call its properties."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """Makes a trainer's step counter track the global step, so all ranks evaluate, save and stop at the same steps."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from abc import abstractmethod

@@ -3,8 +3,6 @@
 The subclasses `DDPTraining` and `AttachedTraining` define how the exchange starts, steps and ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 from types import FrameType

@@ -1,7 +1,5 @@
 """Manages the sequence of training runs in a script with local steps, and builds an exchange for each run."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence

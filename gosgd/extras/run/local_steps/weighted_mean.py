@@ -1,7 +1,5 @@
 """Averages the ranks' weights, weighted by their push-sum mass, with a bucketed all-reduce."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tracks a training run whose exchange the script creates itself, with `gosgd.attach` or `gosgd.build`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import FrameType
 from typing import Any

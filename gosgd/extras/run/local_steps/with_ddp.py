@@ -5,8 +5,6 @@ Iterations are counted by backward passes, because DDP requires the same number 
 pass.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from types import FrameType

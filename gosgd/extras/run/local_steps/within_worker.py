@@ -1,7 +1,5 @@
 """Restricts DDP's gradient all-reduce to the processes of one worker, which is often a single process."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import zlib

@@ -1,7 +1,5 @@
 """Patches for Accelerate's data loaders, checkpointing and model preparation."""
 
-from __future__ import annotations
-
 import functools
 import linecache
 import re

@@ -1,7 +1,5 @@
 """Registers the modules and `GradScaler`s that a script creates, so that their state can be restored."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Permanent patches for Lightning's Trainer. The strategy adds temporary patches while a Trainer runs."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import os

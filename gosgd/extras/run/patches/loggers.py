@@ -4,8 +4,6 @@ A logger can lose minutes of buffered entries when its process fails. If the log
 adds the missing entries while it replays those steps.
 """
 
-from __future__ import annotations
-
 import csv
 import functools
 import math

@@ -1,7 +1,5 @@
 """Patches for torch.distributed: process groups, distributed checkpoints, and detection of non-DDP parallelism."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 The patches stay installed for the life of the process, but have an effect only while a `ScriptProcess` exists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect
@@ -12,10 +10,10 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -60,7 +58,7 @@ class _WatchedSampler:
     def __iter__(self) -> Iterator[Any]:
         process = in_main_thread()
         if process is None:
-            return iter(self._sampler)
+            return iter(cast(Iterable[Any], self._sampler))
         begin = getattr(self._sampler, "begin_pass", None)  # only a `JobSampler` has this method
         return (begin and begin()) or process.strategy.new_pass(
             self._sampler, self._samples, self._loader(), sys._getframe()

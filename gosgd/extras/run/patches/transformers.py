@@ -1,7 +1,5 @@
 """Permanent patches for the transformers Trainer. The strategy adds temporary patches while a Trainer runs."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -6,8 +6,6 @@ Here, records are written atomically and no operation blocks.
 
 # Paths are strings here, because pathlib's overhead exceeds the cost of the system calls.
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

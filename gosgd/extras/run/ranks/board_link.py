@@ -12,8 +12,6 @@ Journals are most of the traffic, so a process sends its journal to a single *ba
 on demand. On exit, a process sends its journal to all hosts, because they may still write a checkpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Large board records, one per position, of which only the newest are kept."""
 
-from __future__ import annotations
-
 from gosgd.extras.run.ranks.board import Board
 from gosgd.extras.run.ranks.status import Position
 

@@ -1,7 +1,5 @@
 """Names of the journal records on the board. Unlike other records, they are not replicated to every host."""
 
-from __future__ import annotations
-
 ALL_JOURNALS, SEGMENT, FAILED = "journal-", "segment-", "failed"
 
 

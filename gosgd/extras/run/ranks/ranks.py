@@ -1,7 +1,5 @@
 """Tracks the position and liveness of every rank, and decides whether to keep waiting for a rank."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

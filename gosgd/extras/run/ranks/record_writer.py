@@ -1,7 +1,5 @@
 """The sending end of a connection that replicates records to another host's board; see board_link.py."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -5,8 +5,6 @@ supervisor can see that a process is running without its cooperation, and tells 
 store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import pickle

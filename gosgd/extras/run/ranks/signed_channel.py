@@ -1,7 +1,5 @@
 """A connection between two hosts with signed messages and short timeouts."""
 
-from __future__ import annotations
-
 import hmac
 import itertools
 import json

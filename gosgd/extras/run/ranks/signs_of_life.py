@@ -1,7 +1,5 @@
 """The inputs of the failure detector for a script's processes: their file locks and their heartbeats on the board."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import time
@@ -60,5 +58,5 @@ def is_stopped(pid: int) -> bool:
     """Return whether a local process has been suspended by a signal such as SIGSTOP."""
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"T"
-    except (OSError, IndexError):  # the process has just exited
+    except OSError, IndexError:  # the process has just exited
         return False

@@ -1,7 +1,5 @@
 """The status that each process of a script publishes to the other ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Serializes tensors for board records. For a scalar, `torch.save` would be a hundred times slower."""
 
-from __future__ import annotations
-
 import math
 import mmap
 import pickle

@@ -1,16 +1,12 @@
 """The processes of one worker. They average their gradients with DDP, so they must all take the same steps."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TypeVar, cast
+from typing import cast
 
 from torch.distributed import ProcessGroup
 
 from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
-
-Value = TypeVar("Value")
 
 
 class WorkerGroup:
@@ -25,7 +21,7 @@ class WorkerGroup:
         self.process_group: ProcessGroup | None = None
         self._is_alone = False
 
-    def agree(self, decide: Callable[[], Value]) -> Value:
+    def agree[Value](self, decide: Callable[[], Value]) -> Value:
         """Call `decide` in the first process and return its result in all. `broadcast_plain` must support the type."""
         if self.process_group is None or self._is_alone:
             return decide()

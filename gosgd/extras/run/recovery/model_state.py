@@ -1,7 +1,5 @@
 """The model tensors that differ between ranks during local steps, under names that are the same on all ranks."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterable, Mapping
 

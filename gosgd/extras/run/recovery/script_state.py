@@ -1,7 +1,5 @@
 """The contents of a snapshot or a checkpoint: all of a script's state that changes during training."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Keeps a restarted Trainer from repeating logs and checkpoints, and copies its metrics to the run directory."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Deletes a checkpoint that a failed process left half-written. Otherwise every restart would fail to load it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Finds the history rows missing from a Weights & Biases run. W&B drops unsent rows when a rank fails."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from pathlib import Path

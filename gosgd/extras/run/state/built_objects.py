@@ -1,17 +1,14 @@
 """Tracks the modules and `GradScaler`s that a script builds, under names that are the same in all processes."""
 
-from __future__ import annotations
-
 import linecache
 import weakref
 import zlib
 from collections import Counter
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from gosgd.extras.run.call_places import frames_of_script, is_installed, stack
 
-T = TypeVar("T")
 _NAMING_LINES = 2
 
 
@@ -40,7 +37,7 @@ class BuiltObjects:
         name = f"{prefix}-{self._counts[prefix]}"
         self._objects[name] = self.recent[name] = built
 
-    def of_type(self, kind: type[T]) -> dict[str, T]:
+    def of_type[T](self, kind: type[T]) -> dict[str, T]:
         """Return the living instances of a class, in the order in which they were built."""
         return {name: one for name, one in list(self._objects.items()) if isinstance(one, kind)}
 

@@ -4,8 +4,6 @@ A *scan* computes a checksum of every value, which synchronizes with the device.
 and publish their checksums on the board, so no rank has to wait for another.
 """
 
-from __future__ import annotations
-
 import json
 import weakref
 from collections.abc import Iterable

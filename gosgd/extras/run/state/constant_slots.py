@@ -1,7 +1,5 @@
 """Detects in every step, without reading tensor contents, when a previously constant buffer or attribute changes."""
 
-from __future__ import annotations
-
 import itertools
 import operator
 import weakref

@@ -1,7 +1,5 @@
 """Checksums that show whether a value has changed, and whether two ranks have the same value."""
 
-from __future__ import annotations
-
 import ctypes
 import zlib
 from collections import defaultdict

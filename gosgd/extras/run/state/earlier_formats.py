@@ -1,7 +1,5 @@
 """Reads module state in the formats of gosgd 0.4.0 and 0.5.0."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Flattens an attribute's value into tensors and a JSON tree, and restores the value from them."""
 
-from __future__ import annotations
-
 import functools
 import random
 import sys

@@ -4,8 +4,6 @@ Periodic checksums show which values change, whether they change mid-step, and w
 module outside DDP is matched to its saved state by the source lines that created it.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum, auto

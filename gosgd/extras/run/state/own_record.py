@@ -1,7 +1,5 @@
 """Per-rank module state, which a rank journals at each step start and all-reduce because no peer could provide it."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -1,7 +1,5 @@
 """Finds an EMA of the weights that is stored in a list or dictionary of tensors, as in diffusers."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import itertools

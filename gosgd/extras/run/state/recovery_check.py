@@ -4,8 +4,6 @@ A repeated forward pass must produce the same loss as the first time, and after 
 the same weights. Each mismatch, and each slot that could not be restored, is reported to the user as a deviation.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 

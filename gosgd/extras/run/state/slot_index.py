@@ -1,7 +1,5 @@
 """Finds a script's slots (parameters, buffers, attributes and other state), and names them identically on all ranks."""
 
-from __future__ import annotations
-
 import dis
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """A *slot* is one variable that holds training state, such as a parameter, buffer or attribute of a module."""
 
-from __future__ import annotations
-
 import re
 import weakref
 from collections.abc import Callable, Sequence

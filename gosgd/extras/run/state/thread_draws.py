@@ -4,8 +4,6 @@ A replay restores the RNG states at fixed points in the main thread. Other threa
 points, so their random numbers cannot be reproduced.
 """
 
-from __future__ import annotations
-
 import functools
 import random
 import re

@@ -1,7 +1,5 @@
 """The patches that `balanced_sync` applies to Lightning's Trainer during training."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The forward and backward passes of a script, and the all-reduces of their gradients."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

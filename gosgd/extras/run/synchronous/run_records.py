@@ -1,7 +1,5 @@
 """Reports a script's `balanced_sync` training to the launcher, the terminal and the run directory."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """The `balanced_sync` strategy: ordinary DDP steps, plus load balancing and restarts of failed ranks."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The patches that `balanced_sync` applies to transformers' Trainer and TRL's `SFTTrainer` during training."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import statistics

@@ -1,7 +1,5 @@
 """Connection to a remote worker's NIXL agent, with reconnection and backoff."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

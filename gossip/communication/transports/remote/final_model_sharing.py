@@ -5,8 +5,6 @@ The others wait until one worker on their host has downloaded it. If the last wo
 with the largest push-sum weight provides its model instead, so that all hosts still finish with the same model.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Which worker that is becomes known only when the others have left. So every work
 leaves, and none exits until all remote workers have withdrawn their requests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

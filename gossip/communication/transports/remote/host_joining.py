@@ -1,7 +1,5 @@
 """Multi-host policy for sending weights to joining workers, which minimizes transfers over the network."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

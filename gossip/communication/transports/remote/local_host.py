@@ -1,7 +1,5 @@
 """The network thread's view of the workers and shared files on its own host."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -3,8 +3,6 @@
 A worker is local if its lock file is in this host's shared-memory directory.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -5,8 +5,6 @@ status changes to remote peers and downloads their messages. The training thread
 have arrived.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

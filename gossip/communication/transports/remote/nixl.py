@@ -4,13 +4,12 @@ NIXL runs over UCX (TCP or RDMA), which reads its environment variables when the
 below are tuned for unreliable connections, and never override variables set by the user.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib.util
 import math
 import mmap
 import os
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -65,8 +64,8 @@ def check_installed() -> None:
     if importlib.util.find_spec("nixl") is None:
         raise UserError(
             "jobs that span several hosts or torchrun commands need nixl, a communication library that is not"
-            " installed;"
-            f" {install_command('cluster')}"
+            f" installed; {install_command('cluster')}"
+            + (" with Python 3.14, as nixl has no build for a later one" if sys.version_info >= (3, 15) else "")
         )
 
 

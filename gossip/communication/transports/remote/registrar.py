@@ -1,7 +1,5 @@
 """Peer discovery: workers exchange their addresses through the rendezvous store."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
@@ -84,7 +82,7 @@ def clone_store(store: Store) -> Store:
     """Open a separate store connection if possible, so that a slow response does not block other threads."""
     try:
         cloned_store: Store = store.clone()  # type: ignore[attr-defined, unused-ignore]
-    except (AttributeError, NotImplementedError, RuntimeError):
+    except AttributeError, NotImplementedError, RuntimeError:
         return store
     cloned_store.set_timeout(timedelta(seconds=30))
     return cloned_store

@@ -1,7 +1,5 @@
 """A pipelined broadcast: each host downloads a vector in pieces, and passes them on to the host of the next rank."""
 
-from __future__ import annotations
-
 import threading
 
 from torch import Tensor

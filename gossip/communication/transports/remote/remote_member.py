@@ -1,7 +1,5 @@
 """Local replica of a remote worker's state, built from its status updates."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass, field

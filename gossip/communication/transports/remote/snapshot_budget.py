@@ -1,7 +1,5 @@
 """Decides whether the link has room for downloading the remote workers' weight snapshots."""
 
-from __future__ import annotations
-
 from collections import deque
 
 PROBE_BYTES = 256 << 10

@@ -3,8 +3,6 @@
 Workers on different hosts cannot see each other's messages, so without this choice they would all send a copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from gosgd.gossip.communication.membership.member import State, WorkerId

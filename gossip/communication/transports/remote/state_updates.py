@@ -4,8 +4,6 @@ Updates carry state rather than events, and newer updates supersede older update
 duplicated or reordered. An update omits only the values that its recipient has confirmed.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import struct

@@ -1,7 +1,5 @@
 """Downloads weights from remote workers with one-sided reads."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -8,8 +8,6 @@ combination of outcomes is tried. A *note* is the `QuorumState` that a worker pu
 explorer.py cannot be used here: it schedules loads and stores, and has neither collectives nor transient faults.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from dataclasses import dataclass, field

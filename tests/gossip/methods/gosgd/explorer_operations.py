@@ -1,7 +1,5 @@
 """The operations from which the interleaving tests build worker programs; see `model_transport`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from support.model_transport import SHARED, Player

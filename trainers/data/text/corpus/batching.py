@@ -1,14 +1,9 @@
 """Batches texts by size, to keep the tokenizer's threads busy while bounding its memory use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
-
-Item = TypeVar("Item")
 
 
-def batch_by_size(items: Iterable[Item], size_fn: Callable[[Item], int], size: int) -> Iterator[list[Item]]:
+def batch_by_size[Item](items: Iterable[Item], size_fn: Callable[[Item], int], size: int) -> Iterator[list[Item]]:
     """Group items into lists, closing each list once its total size reaches `size`. The last list may be empty."""
     batch: list[Item] = []
     total_size = 0

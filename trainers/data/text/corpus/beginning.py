@@ -1,7 +1,5 @@
 """Truncates a corpus to a preview that can be tokenized within seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from gosgd.trainers.data.text.corpus.document_types import Document, ReadStats, Text

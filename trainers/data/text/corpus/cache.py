@@ -4,8 +4,6 @@ Each cache entry is a folder named by a hash of the corpus path and options. Its
 hash of the tokenizer and of the source files' sizes and timestamps. If that hash changes, the entry is rebuilt.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import fcntl
@@ -106,7 +104,7 @@ def _open_entry(entry_dir: Path, version_hash: str) -> tuple[Arrays, ReadStats] 
         if metadata["stamp"] != version_hash:
             return None
         arrays = {name: map_file(entry_dir / name, dtype) for name, (dtype, _) in metadata["arrays"].items()}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if any(len(arrays[name]) != length for name, (_, length) in metadata["arrays"].items()):
         return None

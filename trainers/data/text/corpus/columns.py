@@ -1,7 +1,5 @@
 """Detects which dataset columns hold the text, the conversation, or the prompt and answer."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple

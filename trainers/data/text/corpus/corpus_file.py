@@ -1,7 +1,5 @@
 """Detects whether a corpus file is plain text, structured rows (JSON, CSV, Parquet) or binary, and decodes its text."""
 
-from __future__ import annotations
-
 import codecs
 import json
 from collections.abc import Iterator
@@ -72,6 +70,6 @@ class CorpusFile(DataFile):
         line = self.text.head.removeprefix("\ufeff").lstrip().partition("\n")[0]
         try:
             record = json.loads(line) if line.startswith("{") else {}
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return False
         return bool(matching_columns(record, self._options)) or "text" in record or "messages" in record

@@ -1,7 +1,5 @@
 """Document types, read options and read statistics shared by the corpus readers."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable

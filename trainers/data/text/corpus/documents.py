@@ -1,7 +1,5 @@
 """Converts dataset rows to text documents and conversations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A corpus that is a split of a data set on the Hugging Face Hub."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

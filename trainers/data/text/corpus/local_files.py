@@ -1,7 +1,5 @@
 """Corpora in local files: file discovery, detection of held-out splits, and document reading."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence

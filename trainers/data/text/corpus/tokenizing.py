@@ -1,7 +1,5 @@
 """Turns documents into token ids, a bounded amount of text at a time."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterable, Iterator

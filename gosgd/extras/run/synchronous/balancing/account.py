@@ -1,7 +1,5 @@
 """Per-rank statistics for the terminal and the metrics: throughput, batch share, waiting time and failures."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The summed gradient does not depend on which rank computes a micro-batch, so thi
 loader, and needs no additional activation memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

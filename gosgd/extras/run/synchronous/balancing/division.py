@@ -6,8 +6,6 @@ By default, slow ranks offload individual samples. If batches cannot be split an
 they offload whole micro-batches instead. If that is impossible too, load balancing is disabled.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ Each rank decides independently from the same reports, and all must agree. These
 only arithmetic that IEEE 754 defines exactly.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from statistics import fmean

@@ -6,8 +6,6 @@ Otherwise the owner rank adds the gradients that no helper computed, the helper 
 missing, and the ranks all-reduce the corrected gradients.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

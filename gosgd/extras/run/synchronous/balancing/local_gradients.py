@@ -3,8 +3,6 @@
 Until the all-reduce, a rank's gradient covers the samples that it computed, rather than its own batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from enum import Enum

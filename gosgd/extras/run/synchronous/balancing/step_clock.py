@@ -1,7 +1,5 @@
 """Times each step of a script's rank, to measure the rank's speed."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

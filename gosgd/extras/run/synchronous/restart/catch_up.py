@@ -5,8 +5,6 @@ all-reduce. Otherwise it requests admission once it has nearly caught up, and th
 step. Until then, it requests their state whenever the script needs real weights.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Writes and reads the checkpoint in the run directory, and the stored weights of earlier evaluations."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import logging

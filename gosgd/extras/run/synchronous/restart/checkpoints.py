@@ -1,7 +1,5 @@
 """Saves checkpoints of synchronous training, and resumes a job from them."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The per-process objects that all recovery components share."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gosgd.extras.run.ranks.ranks import Ranks

@@ -4,8 +4,6 @@ A replay normally takes evaluation results from the journal. It needs real weigh
 directly, a result was too large to record, the rank missed the step, or the journal has ended.
 """
 
-from __future__ import annotations
-
 from gosgd.extras.run import deviations
 from gosgd.extras.run.synchronous.restart.catch_up import CatchUp
 from gosgd.extras.run.synchronous.restart.checkpoints import Checkpointer

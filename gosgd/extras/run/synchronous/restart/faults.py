@@ -1,7 +1,5 @@
 """Carries out the state machine's decisions about shutdown signals and about ranks that are missing in a collective."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator, Sequence

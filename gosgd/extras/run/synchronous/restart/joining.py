@@ -1,7 +1,5 @@
 """The ways in which a process starts training: from the first step, from a checkpoint, or from a peer's state."""
 
-from __future__ import annotations
-
 import logging
 import time
 

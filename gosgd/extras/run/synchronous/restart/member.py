@@ -1,7 +1,5 @@
 """Feeds the events of each training step to the state machine, and carries out its decisions."""
 
-from __future__ import annotations
-
 import time
 
 from gosgd.extras.run import deviations

@@ -1,7 +1,5 @@
 """Identifies positions in a script's training loop, and the points at which a checkpoint can be saved."""
 
-from __future__ import annotations
-
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 

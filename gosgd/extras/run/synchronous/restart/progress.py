@@ -1,7 +1,5 @@
 """Logs the progress and the estimated remaining time of a replay."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Derives a rank's published status from its state machine. Peers see it after the next `Ranks.announce`."""
 
-from __future__ import annotations
-
 from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.extras.run.synchronous.restart.state_machine import StateMachine
 

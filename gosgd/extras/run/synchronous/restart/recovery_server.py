@@ -1,7 +1,5 @@
 """The server side of a restart: active ranks send their state to a process and admit it (see catch_up.py)."""
 
-from __future__ import annotations
-
 import pickle
 
 from gosgd.extras.run import deviations

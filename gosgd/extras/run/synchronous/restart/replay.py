@@ -1,7 +1,5 @@
 """Connects the journal to a script's steps: records and restores module state, and fakes the skipped gradients."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

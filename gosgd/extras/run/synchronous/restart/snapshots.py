@@ -1,7 +1,5 @@
 """Snapshots of the training state, stored on the board for ranks that restart or join."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from gosgd.extras.run.ranks.board import Board, only_for

@@ -15,8 +15,6 @@ process that takes part in the gradient all-reduce. The role transitions are:
     STARTING or TRAINING --the script uses an unsupported feature--> PLAIN
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple

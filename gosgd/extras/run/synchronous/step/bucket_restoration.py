@@ -5,8 +5,6 @@ is the bucket itself, and with a communication hook, which may all-reduce any te
 is made only if the GPU has enough free memory.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple

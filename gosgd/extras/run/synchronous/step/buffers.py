@@ -1,7 +1,5 @@
 """Broadcasts a DDP module's buffers from the lowest live rank, together with the gradient all-reduce."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

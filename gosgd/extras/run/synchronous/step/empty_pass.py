@@ -1,7 +1,5 @@
 """An empty backward pass, which computes nothing but makes DDP all-reduce the existing gradients."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Tracks the modules that a script has wrapped in DDP, and the DDP state that a restarted rank must recover."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

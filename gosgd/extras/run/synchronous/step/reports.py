@@ -1,7 +1,5 @@
 """The report that each rank sends to all others when they commit a gradient all-reduce."""
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ gloo works on copies, because its threads may write to a tensor long after a fai
 memory, and its inputs are restored before they are used again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

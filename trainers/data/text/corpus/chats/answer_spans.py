@@ -1,7 +1,5 @@
 """Finds and validates the character spans of the assistant's answers in a rendered conversation."""
 
-from __future__ import annotations
-
 import bisect
 import re
 from collections import defaultdict

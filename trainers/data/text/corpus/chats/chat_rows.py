@@ -1,7 +1,5 @@
 """Builds a conversation from a dataset row: its messages or prompt/answer pair, and any system prompt or tools."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any
@@ -83,7 +81,7 @@ def _parse_weight(value: Any) -> float | None:
     bool_value = _parse_bool(value)
     try:
         return float(value if bool_value is None else bool_value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
 
 

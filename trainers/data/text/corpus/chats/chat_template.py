@@ -1,7 +1,5 @@
 """Renders Jinja chat templates, and infers their stop tokens and expected message format by rendering dummy chats."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import cached_property

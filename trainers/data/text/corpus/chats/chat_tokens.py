@@ -1,7 +1,5 @@
 """Tokenizes conversations and builds their assistant-only loss masks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from functools import cache, lru_cache, partial

@@ -1,7 +1,5 @@
 """Converts OpenAI, Anthropic, Gemini and ShareGPT messages and tools to the Hugging Face chat format."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ A substring search could confuse an answer with a question that has the same wor
 a second time with numbered tags around each passage of text.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Finds the batch dimension in a module's inputs, and selects samples along it."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

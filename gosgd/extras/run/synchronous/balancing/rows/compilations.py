@@ -1,7 +1,5 @@
 """Keeps the graphs that `torch.compile` builds for partial batches from displacing the full-batch graphs."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

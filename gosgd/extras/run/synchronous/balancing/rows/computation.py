@@ -1,7 +1,5 @@
 """An intercepted module call, which can be run again later or on other samples."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn

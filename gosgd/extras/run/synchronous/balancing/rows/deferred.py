@@ -3,8 +3,6 @@
 This avoids sending large outputs that are rarely read, such as the logits that a model returns with its loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

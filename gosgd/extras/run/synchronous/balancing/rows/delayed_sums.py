@@ -4,8 +4,6 @@ DDP arms its reducer in the forward pass, and then treats the first gradient of 
 therefore run as under `no_sync`, and the reducer is armed just before the backward pass that should all-reduce.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

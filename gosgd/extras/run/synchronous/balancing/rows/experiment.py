@@ -4,8 +4,6 @@ A few samples are computed together on this rank, then on each fast rank, then i
 and gradients must agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -266,7 +264,7 @@ class _Comparison:
         output, values = self._whole.leaves[index], [part.leaves[index] for part in self._parts]
         try:
             joined = rule.join(values, weights)
-        except (RuntimeError, IndexError):  # the parts' shapes are incompatible with this rule
+        except RuntimeError, IndexError:  # the parts' shapes are incompatible with this rule
             return False
         if not isinstance(output, Tensor):
             return rule.kind in (JoinKind.ZERO, JoinKind.SAME) or bool(joined == output)

@@ -1,7 +1,5 @@
 """Utilities for traversing the autograd graph."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 

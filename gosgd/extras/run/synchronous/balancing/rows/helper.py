@@ -3,8 +3,6 @@
 The samples are computed inside this rank's own call of the same module, so that the same settings apply.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

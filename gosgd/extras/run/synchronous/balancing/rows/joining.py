@@ -1,7 +1,5 @@
 """Rules for merging the outputs of a split batch's parts into the output of the full batch."""
 
-from __future__ import annotations
-
 import itertools
 import operator
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 The owner rank connects to the helper rank, and a background thread at each end receives the messages.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

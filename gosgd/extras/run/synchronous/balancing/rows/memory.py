@@ -1,7 +1,5 @@
 """Estimates how many batches fit in a rank's memory at once, from its peak usage in earlier steps."""
 
-from __future__ import annotations
-
 import os
 import resource
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Snapshots of the state that a forward pass may read or modify: attributes, buffers, and variables that hooks use."""
 
-from __future__ import annotations
-
 import contextvars
 import dis
 import functools

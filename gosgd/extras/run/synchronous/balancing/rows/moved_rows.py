@@ -3,8 +3,6 @@
 An owner rank offloads some of its samples, and a helper rank computes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

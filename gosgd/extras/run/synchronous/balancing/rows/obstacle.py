@@ -1,7 +1,5 @@
 """The exception that explains why a module's batch cannot be split across ranks."""
 
-from __future__ import annotations
-
 
 class NotDivisibleError(Exception):
     """Splitting a module's batch across ranks would change its result, or is impossible.

@@ -1,7 +1,5 @@
 """The owner rank's side of load balancing: splits a batch, offloads parts to helper ranks, and merges the outputs."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -134,7 +132,7 @@ class Owner:
         restore_generators, variables = rng_state.snapshot_rng(call.device), Contents(verdict.variables)
         try:
             output = split_pass.run(helpers, self._ledger, division.is_fixed, self._note_local_gradient, variables)
-        except (_UncheckedBehaviorError, NotDivisibleError):
+        except _UncheckedBehaviorError, NotDivisibleError:
             output = None
         except Exception as error:  # if the script is at fault, the unsplit pass below raises the error again
             self._on_failure(error)

@@ -5,8 +5,6 @@ the peer starts a collective that this rank has not reached, the two are *out of
 next step. No script can therefore deadlock them, and the `WorkLedger` corrects any gradient that did not arrive.
 """
 
-from __future__ import annotations
-
 import queue
 import time
 from collections.abc import Callable, Mapping

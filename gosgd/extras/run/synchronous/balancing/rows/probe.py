@@ -4,8 +4,6 @@ The pass has no side effects: it is aborted before it modifies a tensor that it 
 replaced by constants and batch normalization by per-sample normalization, so that neither depends on the other samples.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Connects offloaded samples to the autograd graph of their owner rank, while a helper rank computes them."""
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable, Sequence

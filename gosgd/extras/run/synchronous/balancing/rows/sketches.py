@@ -1,7 +1,5 @@
 """Sketches: small random linear projections that depend on all elements of a tensor, and need little memory."""
 
-from __future__ import annotations
-
 import functools
 import math
 

@@ -1,7 +1,5 @@
 """Caches the results of the sample-independence check, and reruns it for calls that no cached result covers."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Sequence
