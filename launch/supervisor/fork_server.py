@@ -17,8 +17,6 @@ other libraries, or if an import turns out to be unsafe, so the first server alw
 GPU drivers are not fork-safe. If workers may use accelerators, the supervisor closes the server and spawns them.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import dataclasses
@@ -31,6 +29,7 @@ import os
 import select
 import signal
 import socket
+import subprocess
 import sys
 import time
 import warnings
@@ -39,11 +38,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 import numpy as np
 import torch
-from typing_extensions import Self
 
 from gosgd.launch.process_setup import LAUNCHER_SIGNALS, PR_SET_PDEATHSIG, prctl, python_path_env
 from gosgd.launch.supervisor.library_preloading import preload
@@ -83,18 +81,20 @@ class ProcessSpec:
 
 def spawn(spec: ProcessSpec) -> int:
     """Start a process in a fresh interpreter and return its PID."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND  # O_APPEND lets users truncate a live log
-    return os.posix_spawn(
-        sys.executable,
-        [sys.executable, "-m", spec.module, *spec.arguments],
-        {**os.environ, **spec.environment, **python_path_env()},
-        file_actions=[
-            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-            (os.POSIX_SPAWN_OPEN, 1, str(spec.stdout), flags, 0o666),
-            (os.POSIX_SPAWN_OPEN, 2, str(spec.stderr), flags, 0o666),
-        ],
-        setsid=True,
-    )
+    for log in (spec.stdout, spec.stderr):
+        log.write_bytes(b"")
+    with spec.stdout.open("a") as stdout, spec.stderr.open("a") as stderr:  # appending lets users truncate a live log
+        process = subprocess.Popen(  # in conda's Python, `os.posix_spawn` cannot start a session
+            [sys.executable, "-m", spec.module, *spec.arguments],
+            env={**os.environ, **spec.environment, **python_path_env()},
+            stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
+            close_fds=False,
+            start_new_session=True,
+        )
+    process.returncode = 0  # the caller waits for the process, so `subprocess` must not
+    return process.pid
 
 
 class ForkServer:
@@ -330,10 +330,7 @@ def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int,
         signal.signal(signal.SIGINT, signal.default_int_handler)
     arguments: Sequence[str] = request["arguments"]
     sys.argv = [request["module"], *arguments]
-    try:
-        sys.exit(importlib.import_module(request["module"]).main(arguments))
-    finally:
-        atexit._run_exitfuncs()
+    sys.exit(importlib.import_module(request["module"]).main(arguments))
 
 
 def _adopt_launcher_state(request: dict[str, Any]) -> None:
@@ -346,14 +343,13 @@ def _adopt_launcher_state(request: dict[str, Any]) -> None:
 def _is_alive(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 
 def _reset_interpreter() -> None:
     """Reset the exit handlers, NumPy seed and thread count inherited by a fork, so it acts like a new interpreter."""
     multiprocessing.set_start_method(None, force=True)  # leave the start method for user code to choose
-    atexit._clear()  # drop the handlers inherited from the launcher
     finalizers: Any = weakref.finalize
     finalizers._registry.clear()
     if finalizers._registered_with_atexit:  # a bare assignment would not fail if Python renamed this attribute

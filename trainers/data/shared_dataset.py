@@ -4,8 +4,6 @@ The data is stored in a memfd, which takes no space in /dev/shm and is freed whe
 it copy-on-write, so one worker's in-place operations do not affect other workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator
@@ -14,6 +12,7 @@ import torch
 
 from gosgd.trainers.data.base import CustomData, Data, DataConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
+from gosgd.utils.memory_file import create_memory_file
 
 _PATH_ENV_VAR = "GOSGD_SHARED_DATA"
 
@@ -32,8 +31,8 @@ class SharedDataset:
             path = ""
             # If writing fails, for example under `ulimit -f`, each worker loads the data itself.
             with contextlib.suppress(OSError, RuntimeError):
-                if self._data is not None and hasattr(os, "memfd_create"):
-                    memfd = os.memfd_create("gosgd-data")
+                if self._data is not None:
+                    memfd = create_memory_file("gosgd-data")
                     stack.callback(os.close, memfd)
                     memfd_path = f"/proc/{os.getpid()}/fd/{memfd}"
                     torch.save(self._data, memfd_path)

@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -35,6 +36,7 @@ import json
 import multiprocessing
 import os
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -117,7 +119,7 @@ def test_process_limit_failure_suggests_raising_pids_limit(tmp_path, monkeypatch
         raise BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable")
 
     monkeypatch.setenv(START_METHOD_ENV, "spawn")
-    monkeypatch.setattr(os, "posix_spawn", full)
+    monkeypatch.setattr(subprocess, "Popen", full)
     with (
         ForkServer() as server,
         pytest.raises(ValueError, match=r"craft-done: .*cannot start a process.* --pids-limit"),

@@ -5,8 +5,6 @@ output folder at start-up. It can still create new files. Writes from native cod
 torch and safetensors.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import functools
@@ -25,6 +23,7 @@ import torch
 from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.extras.run.ranks.status import START
 from gosgd.extras.run.recovery.log_files import LogFiles
+from gosgd.utils.memory_file import create_memory_file
 from gosgd.utils.patches import patch, when_imported, wrap
 
 Function = Callable[..., Any]
@@ -171,7 +170,7 @@ class FileProtection:
     def _open_descriptor(self, original: Function, path: Any, flags: int, *arguments: Any, **options: Any) -> Any:
         if not flags & os.O_TRUNC or flags & os.O_EXCL or not self._is_protected(path):
             return original(path, flags, *arguments, **options)
-        sink = os.memfd_create("discarded")
+        sink = create_memory_file("discarded")
         self._sinks[sink] = os.fstat(sink), os.path.abspath(os.fsdecode(path))
         return sink
 

@@ -5,8 +5,6 @@ last recorded step is discarded. Output from that step is buffered, and only the
 appended. Nothing is ever removed from a log, and nothing is discarded unless gosgd itself replays the steps.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import io
@@ -29,6 +27,7 @@ from gosgd.extras.run.ranks.board import Board
 from gosgd.extras.run.ranks.status import END
 from gosgd.extras.run.terminal import CONTINUES
 from gosgd.utils.atomic_files import make_private_dir
+from gosgd.utils.memory_file import create_memory_file
 from gosgd.utils.patches import patch, wrap
 
 Function = Callable[..., Any]
@@ -94,7 +93,7 @@ class _Log:
 
     def divert(self, is_held: bool) -> None:
         """Redirect writes to a new sink that buffers them if `is_held`, or discards them. Drop any earlier buffer."""
-        sink = os.memfd_create("log") if is_held else os.open(os.devnull, os.O_RDWR)
+        sink = create_memory_file("log") if is_held else os.open(os.devnull, os.O_RDWR)
         self._redirect_to(sink)
         self.sink, self.is_held = sink, is_held
 
@@ -187,8 +186,6 @@ class LogFiles:
             log.files = [weakref.ref(log.stream)]
         wrap("python", builtins, "open")(self._open)
         patch("python", io, open=builtins.open)
-        if sys.version_info < (3, 11):  # this version's pathlib holds a reference to the original io.open
-            Path._accessor.open = builtins.open
         wrap("python", threading, "excepthook")(self._show_error_of_thread)
 
     def _show_error_of_thread(self, original: Function, failure: threading.ExceptHookArgs) -> None:
