@@ -1,7 +1,5 @@
 """Tracks the padding mask of a batch of sequences, so that regularizers can ignore padding."""
 
-from __future__ import annotations
-
 import inspect
 from functools import partial
 from typing import Any
@@ -9,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gosgd.configs.user_components import signature
 from gosgd.regularizers.data_flow import tracing
 from gosgd.regularizers.module_hooks import ModuleHook, assume_constant_result
 from gosgd.regularizers.sequence_layout import time_first_layers
@@ -33,9 +32,7 @@ class PaddingMaskTracker:
         self._indexed: tuple[Tensor, tuple[Tensor, ...]] | None = None  # cached (mask, its nonzero indices)
         for module in model.modules():
             if not isinstance(module, torch.jit.ScriptModule):
-                arg_names = (
-                    list(inspect.signature(type(module).forward).parameters)[1:] if _has_python_forward(module) else []
-                )
+                arg_names = list(signature(type(module).forward).parameters)[1:] if _has_python_forward(module) else []
                 if module is model or {MASK_ARGUMENT, "input_ids"} <= set(arg_names):
                     self._register_hook(module, arg_names, module is model)
 

@@ -1,7 +1,5 @@
 """Helpers to access, transform and move batches, which are (inputs, targets) pairs or dictionaries."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import inspect
@@ -15,6 +13,8 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
+
+from gosgd.configs.user_components import signature
 
 Batch = Any
 """Pair (inputs, targets), whose inputs are a tensor or a tuple of tensors; or a dictionary of tensors.
@@ -107,7 +107,7 @@ def to_device(batch: Any, device: torch.device) -> Any:
 
 @cache
 def _takes_non_blocking(method: Callable[..., Any]) -> bool:
-    return inspect.isfunction(method) and "non_blocking" in inspect.signature(method).parameters
+    return inspect.isfunction(method) and "non_blocking" in signature(method).parameters
 
 
 def _map_items(function: Callable[[Any], Any], container: Any) -> Any:

@@ -1,8 +1,5 @@
 """Scores the model of a user's loop with its `evaluate` function."""
 
-from __future__ import annotations
-
-import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -11,6 +8,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
+from gosgd.configs.user_components import signature
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers.layer_selection import eval_mode
@@ -40,7 +38,7 @@ def check_arguments(evaluate: Callable[..., Any] | None, has_data: bool) -> None
     arguments = ("model", "batch") if has_data else ("model",)
     try:
         if evaluate is not None or has_data:
-            inspect.signature(cast(Any, evaluate), follow_wrapped=False).bind(*arguments)
+            signature(cast(Any, evaluate), follow_wrapped=False).bind(*arguments)
     except TypeError:
         raise UserError(
             f"worker.attach: got {'no' if evaluate is None else 'another'} function as evaluate, expected"
