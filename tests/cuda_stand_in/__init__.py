@@ -1,4 +1,4 @@
-"""The CUDA emulator, which adds `cuda` devices and an `nccl` backend to the CPU build of torch.
+"""The CUDA emulator, which replaces the `cuda` devices and the `nccl` backend of torch's CUDA build.
 
 It uses host memory and CPU kernels. docs/reference/gpus.md lists what it can test.
 site/sitecustomize.py installs it while torch is imported. These environment variables configure it:

@@ -1,4 +1,4 @@
-"""Adds the attributes of a CUDA build to `torch._C`, so that the `torch.cuda` package works unmodified."""
+"""Replaces the CUDA functions of `torch._C`, so that the `torch.cuda` package works unmodified."""
 
 import os
 import sys

@@ -41,7 +41,7 @@ def _entry_of(variable, default, gpu):
 
 
 def _patch_storages(torch):
-    """Allow creating and resizing GPU storages. FSDP and `torch.load` need this, and a CPU build rejects it."""
+    """Allow creating and resizing GPU storages. FSDP and `torch.load` need this, and torch would call CUDA for it."""
     resize, new = torch.UntypedStorage.resize_, torch.UntypedStorage.__new__
 
     def resize_storage(storage, size):

@@ -32,7 +32,7 @@ void set_caller(py::object function) {
   };
 }
 
-// DDP's timer and gloo's all-reduce have versions for CUDA that a build for the CPU lacks.
+// DDP's timer and gloo's all-reduce have versions for CUDA in the libraries that are hidden.
 void register_distributed() {
   auto timer = [](c10::Device) { return c10d::TimerRegistry()->Create(c10::kCPU, c10::Device(c10::kCPU)); };
   c10d::TimerRegistry()->Register(kCuda, timer);
