@@ -89,6 +89,17 @@ def restore_standard_streams() -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignoring SIGCHLD would discard children's exit codes
 
 
+def fork_by_default() -> None:
+    """Make `multiprocessing` fork, unless the user's code calls `set_start_method`.
+
+    With Python's own default, a fork server, every DataLoader worker would run a script's top level again, and would
+    lack the handlers that diagnose its crashes. Every killed process would also warn about the locks that it has left.
+    """
+    # `set_start_method` may be called only once, so it is left to the user.
+    default: Any = multiprocessing.context._default_context
+    default._default_context = multiprocessing.get_context("fork")
+
+
 def log_to_stderr() -> None:
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO, stream=sys.stderr)
 

@@ -30,11 +30,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if sys.platform == "win32":  # it lacks the signals that the next import needs
         print_message(LINUX_REQUIRED)
         return INVALID_INPUT
-    from gosgd.launch.process_setup import restore_standard_streams, skip_final_collection
+    from gosgd.launch.process_setup import fork_by_default, restore_standard_streams, skip_final_collection
 
     if arguments is None:
         atexit.register(skip_final_collection)
     restore_standard_streams()
+    fork_by_default()
     try:
         exit_status = _run(arguments)
     except SystemExit as end:

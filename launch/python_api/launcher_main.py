@@ -51,6 +51,7 @@ def main(folder: Path) -> None:
     """Run the job described in `folder`/request.json. If the parent process dies, the workers checkpoint and exit."""
     process_setup.restore_python_path()
     process_setup.restore_standard_streams()
+    process_setup.fork_by_default()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors="backslashreplace")  # as the calling process decodes them

@@ -29,6 +29,7 @@ from gosgd.launch.process_setup import (
     PR_SET_PDEATHSIG,
     SUPERVISOR_ENV,
     end_process,
+    fork_by_default,
     is_orphaned,
     prctl,
     python_path_env,
@@ -199,6 +200,7 @@ def run_in_group(main_fn: Callable[[Job], int]) -> NoReturn:
     """
     exit_code = FAILED
     restore_python_path()
+    fork_by_default()
     with contextlib.suppress(OSError, AttributeError):  # prctl exists only on Linux
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     try:

@@ -12,6 +12,7 @@ from gosgd.launch.process_setup import (
     end_process,
     exit_on_signals,
     exit_when_launcher_dies,
+    fork_by_default,
     restore_python_path,
     signals_blocked,
 )
@@ -21,6 +22,7 @@ def run_as_worker(main_fn: Callable[[], int], run_directory: Path) -> NoReturn:
     """Run `main_fn` and exit with its return value. The process also exits on a stop signal or if its launcher dies."""
     exit_status = FAILED
     restore_python_path()
+    fork_by_default()
     exit_on_signals()
     try:
         with signals_blocked():

@@ -72,7 +72,7 @@ def test_int8_rounds_a_large_shard_without_bias():
 
 
 @pytest.mark.gpu(only="real")
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated", "ignore:TensorFloat32")
+@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is", "ignore:TensorFloat32")
 @pytest.mark.parametrize("name", ["modulo", "int8"])
 def test_triton_kernels_are_as_accurate_as_eager_ones(name, caplog):
     own = 0.02 * torch.randn(2**22, device="cuda")

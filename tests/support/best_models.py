@@ -1,6 +1,7 @@
 """A two-worker script in which transformers' Trainer loads the best model at the end; run by test_integrations.py."""
 
 import json
+import multiprocessing
 from pathlib import Path
 
 import torch
@@ -15,6 +16,7 @@ from gosgd.extras.integrations.transformers import GossipCallback
 # With several CPU processes, transformers 4 loads the optimizer state to "cpu:0", which torch.load does not support.
 torch.serialization.register_package(99, lambda _: None, lambda storage, place: storage if place == "cpu:0" else None)
 
+multiprocessing.set_start_method("fork", force=True)  # a fork server would run this script again
 generator = torch.Generator().manual_seed(0)
 samples = [{"x": torch.randn(4, generator=generator), "labels": at % 2} for at in range(120)]
 torch.manual_seed(0)

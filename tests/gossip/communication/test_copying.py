@@ -59,7 +59,7 @@ def test_float16_message_is_lossless_for_float16_model():
     assert torch.equal(model.weight, before)
 
 
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
+@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is")  # torch's compiler imports it
 @pytest.mark.parametrize("compile_after", [COMPILE_BREAK_EVEN_NUMEL, pytest.param(0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("compress", [None, "int8"])
 @pytest.mark.in_ci("int8-*")

@@ -62,7 +62,7 @@ def test_non_finite_weight_affects_only_its_quantization_group(value):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
+@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is")  # torch's compiler imports it
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.in_ci("dtype0")
 def test_compiled_kernels_are_unbiased_and_match_eager_merge(dtype, caplog, monkeypatch):

@@ -191,7 +191,7 @@ def test_modulo_does_not_depend_on_chunks_or_autocast(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
+@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is")  # torch's compiler imports it
 @pytest.mark.parametrize("bits", [2, 3, 4])
 @pytest.mark.in_ci("2", "4")  # they share a compiled kernel
 def test_compiled_modulo_equals_eager(bits, caplog):

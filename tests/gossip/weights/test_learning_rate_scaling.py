@@ -130,7 +130,7 @@ def test_self_scheduling_optimizer_is_not_scaled_and_warns_once(caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")
+@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is")
 def test_a_compiled_step_is_scaled(caplog):
     """A compiled step writes back an equal learning rate as a new object, which must not count as a change."""
     weight, optimizer = one_weight(torch.optim.Adam)

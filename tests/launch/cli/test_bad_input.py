@@ -66,7 +66,7 @@ ARGUMENTS = {
     ),
     "an unknown option": (
         ["small.yaml", "--worker", "2"],
-        r"gosgd train: got --worker 2, which is unknown; did you mean '--workers'\?",
+        r"gosgd train: got --worker, which is unknown; did you mean '--workers'\?",
     ),
     "a run directory that is taken": (["small.yaml", "run.dir=taken"], r"run\.dir: got taken, which is not empty"),
     "a run directory below a file": (["small.yaml", "run.dir=small.yaml/run"], r"run\.dir: got .*which is a file"),

@@ -14,6 +14,7 @@ import contextlib
 import copy
 import errno
 import json
+import multiprocessing
 import os
 import pkgutil
 import shutil
@@ -40,6 +41,7 @@ generator = torch.Generator().manual_seed(0)
 features = torch.randn(int(traits.get("rows", 328)), 6, generator=generator)
 data = TensorDataset(features, (features[:, :3] + features[:, 3:].tanh()).argmax(1))
 sampler = DistributedSampler(data)
+multiprocessing.set_start_method("fork", force=True)  # under torchrun, a fork server would run this script again
 loader = DataLoader(data, BATCH, sampler=sampler, num_workers=int(traits.get("processes", 0)))
 
 
