@@ -29,6 +29,7 @@ class Parser(argparse.ArgumentParser):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         options.setdefault("allow_abbrev", False)
+        options.setdefault("suggest_on_error", False)  # `error` makes the suggestion
         options.setdefault("formatter_class", WideHelpFormatter)
         super().__init__(*arguments, **options)
 

@@ -1,6 +1,5 @@
 """Shows the first samples of a data set: decoded tokens, the rows of a table, or the classes of images."""
 
-import os
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import IGNORE_INDEX, Batch, get_inputs, get_targets
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.summary_line import pluralize
+from gosgd.utils.common_prefix import common_prefix_length
 from gosgd.utils.errors import clip, one_line
 
 _LOSS_MARKERS = ("⟦", "⟧")
@@ -112,8 +112,7 @@ def _loss_spans(ids: list[int], loss_mask: list[bool], decode: Callable[[list[in
     start = 0
     for in_loss, group in groupby(loss_mask):
         num_tokens += len(list(group))
-        prefix = os.path.commonprefix([text, decode(ids[:num_tokens])])  # noqa: RUF071 (compares text, not paths)
-        end = max(start, len(prefix))
+        end = max(start, common_prefix_length(text, decode(ids[:num_tokens])))
         spans.append((text[start:end], in_loss))
         start = end
     return spans

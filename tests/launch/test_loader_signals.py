@@ -13,7 +13,6 @@ def exit_with_whether_blocked():
     sys.exit(signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, []))
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 @pytest.mark.parametrize(("module", "is_blocked"), [("torch.utils.data.dataloader", 1), ("project.my_dataloader", 0)])
 def test_a_process_of_the_users_own_module_can_be_terminated(module, is_blocked):
     process = multiprocessing.get_context("fork").Process(target=exit_with_whether_blocked)

@@ -13,7 +13,7 @@ _PACKAGES = ("gosgd", "configs", "gossip", "launch", "regularizers", "trainers")
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 _PATHS = re.compile(r"[\w.: ]*")
 _OTHER_LIBRARIES = """
-    _accessor _ActionsContainer _ExperimentWriter _FitLoop _LoggerConnector _PrefetchDataFetcher _SignalConnector
+    _ActionsContainer _ExperimentWriter _FitLoop _LoggerConnector _PrefetchDataFetcher _SignalConnector
     _TrainingEpochLoop _actions _api _asdict _auto_class _batches_that_stepped _broadcast_sigterm_tensor
     _check_log_dir_exists _core _current_frames _every_n_train_steps _fields _finalize_training _forward_redirection
     _get_next_version _get_num_items_in_batch _get_output_dir _get_subactions _getframe _globalstep_last_logged
@@ -21,7 +21,7 @@ _OTHER_LIBRARIES = """
     _logger_connector _maybe_log_save_evaluate _metrics _name_or_path _num_ready_batches_reached _option_string_actions
     _prepare_input _registered_with_atexit _registry _replace _run_epoch _run_exitfuncs _save_checkpoint
     _should_accumulate _should_check_val_fx _sigterm_notifier_fn _total_train_tokens _tr_loss _tracking_service
-    _train_time_interval _val_check_time_interval
+    _train_time_interval _val_check_time_interval _default_context
 """
 _OTHER_STRINGS = """
     _GLOBAL _bare _foreach_ _gosgd_config _gosgd_earlier _gosgd_key _gosgd_recipe _gosgd_resume _like _type

@@ -203,7 +203,6 @@ def test_state_dict_of_another_method_is_rejected(alone, method, state, told):
     exchange.close()
 
 
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_server_exits_although_forked_dataloader_worker_holds_its_socket(alone):
     exchange = gosgd.build("downpour", make_model("mlp"))
     exchange.start()

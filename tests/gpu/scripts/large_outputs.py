@@ -30,7 +30,9 @@ def signal_once(name, number):
 
 torch.manual_seed(rank)
 data = TensorDataset(torch.randint(1024, (2 * 8 * 24, 32)))
-loader = DataLoader(data, 8, sampler=DistributedSampler(data), num_workers=1, pin_memory=True)
+loader = DataLoader(
+    data, 8, sampler=DistributedSampler(data), num_workers=1, multiprocessing_context="fork", pin_memory=True
+)
 net = nn.Sequential(nn.Embedding(1024, 8), nn.Dropout(0.3), nn.Linear(8, 1024)).to(device)
 model = nn.parallel.DistributedDataParallel(net, [device])
 optimizer = torch.optim.AdamW(net.parameters(), torch.tensor(0.01, device=device), fused=True)

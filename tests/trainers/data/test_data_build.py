@@ -16,7 +16,6 @@ from gosgd.trainers.data.images import digits
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:This DataLoader will create"),
-    pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
 ]
 CONFIG = TypeAdapter(DATA.field())
 

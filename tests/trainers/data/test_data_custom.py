@@ -19,7 +19,6 @@ from gosgd.trainers.data.sampling.samples import as_batch
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:This DataLoader will create"),
-    pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
 ]
 CONFIG = TypeAdapter(DATA.field())
 

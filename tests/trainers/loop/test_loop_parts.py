@@ -163,7 +163,7 @@ def test_batches_resume_and_split_among_processes(data):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated", "ignore:This process .* is multi-threaded")
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 @pytest.mark.parametrize(("is_stream", "loader_workers"), [(False, 0), (True, 0), (True, 2)])
 def test_a_stateful_loader_resumes_without_reading_its_earlier_samples(is_stream, loader_workers):
     need_package("torchdata")

@@ -16,7 +16,7 @@ class Curriculum(Classifier):
 lightning.seed_everything(0)
 module, data = Curriculum(), ChangingRows()
 trainer = new_trainer(limit_val_batches=0)
-trainer.fit(module, DataLoader(data, BATCH, shuffle=True, num_workers=1))
+trainer.fit(module, DataLoader(data, BATCH, shuffle=True, num_workers=1, multiprocessing_context="fork"))
 notes.same("steps and epochs", [trainer.global_step, trainer.current_epoch])
 notes.end(module, *trainer.optimizers)
 trainer.save_checkpoint("model.ckpt")

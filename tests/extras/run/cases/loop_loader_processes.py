@@ -17,7 +17,14 @@ model = DistributedDataParallel(Net())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
 data = ChangingRows()
 sampler = DistributedSampler(data)
-loader = DataLoader(data, BATCH, sampler=sampler, num_workers=1, persistent_workers="--persistent" in sys.argv)
+loader = DataLoader(
+    data,
+    BATCH,
+    sampler=sampler,
+    num_workers=1,
+    multiprocessing_context="fork",
+    persistent_workers="--persistent" in sys.argv,
+)
 
 for epoch in range(EPOCHS):
     sampler.set_epoch(epoch)

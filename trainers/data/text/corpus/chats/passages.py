@@ -4,7 +4,6 @@ A substring search could confuse an answer with a question that has the same wor
 a second time with numbered tags around each passage of text.
 """
 
-import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -12,6 +11,7 @@ from typing import Any, Literal
 
 from gosgd.trainers.data.text.corpus.chats.chat_template import Span
 from gosgd.trainers.data.text.corpus.document_types import Message
+from gosgd.utils.common_prefix import common_prefix_length
 
 PassageKind = Literal["content", "reasoning", "tool call", "argument"]
 
@@ -83,8 +83,8 @@ class TaggedMessages:
         """Record each message's position in the rendered chat `text`, given the same chat rendered with markers."""
         untagged_text = _TAG_PATTERN.sub("", tagged_text)
         # Removing the markers may not reproduce `text`, if the template prints the time or branches on message content.
-        prefix_length = len(text) if untagged_text == text else _common_prefix_length(text, untagged_text)
-        suffix_length = _common_prefix_length(text[prefix_length:][::-1], untagged_text[prefix_length:][::-1])
+        prefix_length = len(text) if untagged_text == text else common_prefix_length(text, untagged_text)
+        suffix_length = common_prefix_length(text[prefix_length:][::-1], untagged_text[prefix_length:][::-1])
         length_delta = len(text) - len(untagged_text)
         search_start = prefix_length
         for passage, start, end in self._iter_tagged_spans(tagged_text):
@@ -120,7 +120,3 @@ class TaggedMessages:
         # Some templates render a tool name several times, so select the matching occurrence.
         spans = self.passages[int(tag[1])].places[: tagged_text.count(tag[0])]
         return (spans[-1][1], tagged_text[tag.end() :]) if spans else (0, tagged_text)
-
-
-def _common_prefix_length(first: str, second: str) -> int:
-    return len(os.path.commonprefix([first, second]))  # noqa: RUF071 (compares plain strings, not paths)
