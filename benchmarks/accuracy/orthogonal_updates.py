@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from benchmarks import study
 from benchmarks.common import command_line, report
 from gosgd.launch.experiments.report.run_reader import RunData, read_all
 from gosgd.launch.experiments.sweep.comparison import read_runs
@@ -22,7 +21,6 @@ from gosgd.launch.experiments.sweep.folder import SweepFolder
 
 Sections = dict[str, Any]
 Record = dict[str, Any]
-_STUDY = Path(study.__file__).resolve().parent
 _ORTHOGONALIZED = ", orthogonalized"
 _FOUR_WORKERS: Sections = {
     "run": {"workers": 4, "log_every": 100, "tensorboard": False},
@@ -49,16 +47,6 @@ def _doubling(first: float, count: int = 3) -> list[float]:
     return [first * 2**power for power in range(count)]
 
 
-def _study_case(name: str, tuned_rate: float) -> Case:
-    """The study has tuned the rows without `train.orthogonalize`. The other row has the best rate of `gpt_ddp`."""
-    rates = {"GoSGD, orthogonalized": [0.016], "async_diloco": [tuned_rate], "GoSGD": [tuned_rate]}
-    methods: dict[str, Sections] = {
-        "GoSGD": {"exchange": {"method": "gosgd", "rho": "auto", "compress": "modulo"}},
-        "async_diloco": {"exchange": {"method": "async_diloco"}},
-    }
-    return Case({"base": str(_STUDY / f"{name}.yaml")}, methods, rates)
-
-
 def _case_with_ddp(job: Sections, *rates: list[float], ddp: Sections | None = None) -> Case:
     methods: dict[str, Sections] = {
         "GoSGD": {"exchange": {"method": "gosgd", "rho": 0.25}},
@@ -69,13 +57,6 @@ def _case_with_ddp(job: Sections, *rates: list[float], ddp: Sections | None = No
 
 
 CASES = {
-    "gpt_1gbit": _study_case("1gbit_equal_adamw", 0.016),
-    "gpt_120mbit": _study_case("120mbit_stragglers_adamw", 0.008),
-    "gpt_ddp": Case(
-        {"base": str(_STUDY / "adamw.yaml")},
-        {"DDP": {"run.workers": 1, "data.batch_size": 64}},  # the updates of eight workers at equal tokens
-        {"DDP": [0.008], "DDP, orthogonalized": _doubling(0.008)},
-    ),
     "cnn_sgd": _case_with_ddp(
         _CNN | {"optimizer": {"name": "sgd", "momentum": 0.9, "weight_decay": 5e-4, **_COSINE}},
         *[_doubling(0.025)] * 4,
@@ -97,6 +78,7 @@ CASES = {
 
 
 def sweep_file(case: Case, args: Namespace) -> Sections:
+    images = {"data.name": "digits"} if args.quick else {"data.root": str(args.data_root.resolve())}
     variants: dict[str, Sections] = {}
     for row, case_rates in case.rates.items():
         rates = args.rates or case_rates
@@ -106,7 +88,7 @@ def sweep_file(case: Case, args: Namespace) -> Sections:
             "run.eval_every": 0,
             **({"tune": {"optimizer.lr": rates}} if len(rates) > 1 else {"optimizer.lr": rates[0]}),
             **({"train.steps": args.steps} if args.steps else {}),
-            **({"data.root": str(args.data_root.resolve())} if case.job.get("name") == "cnn" else {}),
+            **(images if case.job.get("name") == "cnn" else {}),
         }
     return case.job | {"variants": variants}
 
@@ -159,7 +141,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--steps", type=command_line.COUNT, help="in place of those of the cases")
     add("--data-root", type=Path, default=Path("data"), help="folder with Fashion-MNIST")
     add("--out", type=Path, default=Path("runs/orthogonal_updates"), help="folder of the sweeps")
-    args, machine = command_line.begin(command, arguments, cases="gpt_1gbit", rates=[0.016], steps=4)
+    args, machine = command_line.begin(command, arguments, cases="cnn_adamw", rates=[0.016], steps=4)
     records = [record for name in args.cases.split(",") for record in measure(name, args)]
     print(table(records))
     report.finish(args, machine, records)

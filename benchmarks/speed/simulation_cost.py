@@ -9,11 +9,11 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.common import command_line, report, train_command
+from benchmarks.study import comparisons
 from gosgd.configs import load
 from gosgd.trainers.config import RunConfig
 
-_STUDY = train_command.ROOT / "benchmarks" / "study"
-CASES = sorted(path.stem for path in _STUDY.glob("*bit_*.yaml"))
+_TRIAL = (*comparisons.SHRINK, "optimizer.lr=0.008", "optimizer.schedule.warmup=60", "run.eval_every=200")
 _EXCHANGES = {
     "modulo": {"method": "gosgd", "rho": "auto", "compress": "modulo"},
     "int8": {"method": "gosgd", "rho": "auto", "compress": "int8"},
@@ -27,7 +27,7 @@ def _children_seconds() -> float:
 
 
 def cpu_seconds(case: str, exchange: dict[str, str], workers: int, steps: int) -> float:
-    settings = load(str(_STUDY / f"{case}.yaml"), [f"train.steps={steps}"], RunConfig).data
+    settings = load(str(comparisons.FOLDER / f"{case}.yaml"), [*_TRIAL, f"train.steps={steps}"], RunConfig).data
     with tempfile.TemporaryDirectory() as folder:
         start = _children_seconds()
         train_command.train(settings | {"exchange": exchange}, workers, Path(folder) / "run")
@@ -36,7 +36,7 @@ def cpu_seconds(case: str, exchange: dict[str, str], workers: int, steps: int) -
 
 def main(arguments: list[str] | None = None) -> None:
     parser = command_line.parser("speed.simulation_cost", __doc__)
-    parser.add_argument("--case", choices=CASES, default="1gbit_equal_adamw")
+    parser.add_argument("--case", choices=comparisons.CASES, default="1gbit_equal_adamw")
     parser.add_argument("--messages", type=command_line.some_of(_EXCHANGES), default="modulo", help="their formats")
     parser.add_argument("--workers", type=command_line.COUNT, default=8)
     parser.add_argument("--steps", type=command_line.COUNT, default=150)

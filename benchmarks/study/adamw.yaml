@@ -1,4 +1,4 @@
 # muon.yaml with AdamW.
 extends: muon.yaml
 name: adamw
-optimizer: {name: adamw, lr: 0.008, beta2: 0.99, schedule: {name: cosine, warmup: 60, floor: 0.01}}
+optimizer: {name: adamw, lr: 6e-4, beta2: 0.99, schedule: {name: cosine, warmup: 500, floor: 0.01}}

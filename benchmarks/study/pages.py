@@ -1,102 +1,108 @@
 """Fills the tables of the language-model study, in the manual and in the README, from the stored results."""
 
-import json
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, NamedTuple
 
 from benchmarks.common import report
 from benchmarks.common.train_command import ROOT
 from benchmarks.papers.result_pages import spread
+from benchmarks.study import stored
+from benchmarks.study.comparisons import CASES, LARGER_CASE, best_baseline
 from benchmarks.time_to_loss import tables
-from gosgd.launch.experiments.report.verdict import format_range
+from gosgd.launch.experiments.report.charts import render_verdict
+from gosgd.launch.experiments.report.verdict import ComparisonVerdict, VerdictRow, format_range
 
 PAGES = (ROOT / "README.md", ROOT / "docs/results/language_model.md")
-STORED = ROOT / "benchmarks/results/study"
-Record = dict[str, Any]
-POWERSGD, THIS_JOB = "DDP PowerSGD", "this job"
-"""The names of these rows in the stored results."""
+_PICTURE = ROOT / "docs/plots/study.png"
+_LINKS = {"1gbit": "1 Gbit/s", "120mbit": "120 Mbit/s"}
+_WORKERS = {"equal": "equal GPUs", "stragglers": "stragglers"}
+_OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
+_FAST_CLUSTERS = (
+    ["fast network, equal GPUs", "DDP", "none, because DDP ties for first place"],
+    ["fast network, stragglers", "GoSGD", "1.8 over plain DDP, on CIFAR-10"],
+)
+"""The README's rows from docs/results/time_to_accuracy.md."""
 
 
-class Case(NamedTuple):
-    link: str
-    workers: str
-    optimizer: str
+def finished_cases() -> list[str]:
+    """Return the cases that have a result. Each takes hours, so they are published one by one."""
+    return [case for case in CASES if stored.path(case).is_file()]
 
 
-CASES = {
-    "1gbit_equal_adamw": Case("1 Gbit/s", "equal", "AdamW"),
-    "120mbit_stragglers_adamw": Case("120 Mbit/s", "stragglers", "AdamW"),
-    "1gbit_stragglers_muon": Case("1 Gbit/s", "stragglers", "Muon"),
-    "120mbit_equal_muon": Case("120 Mbit/s", "equal", "Muon"),
-}
+def verdicts(case: str) -> list[ComparisonVerdict]:
+    """Return a case's comparison of all methods and, if it is stored, that of the best ones with three seeds."""
+    return [stored.verdict(name) for name in (case, f"{case}_seeds") if stored.path(name).is_file()]
 
 
-def result_file(case: str, seeds: int) -> Path:
-    return STORED / f"{case}_seeds_{seeds}.json"
+def rows(case: str) -> dict[str, VerdictRow]:
+    """Return a case's rows at equal time by name, each with as many seeds as it has."""
+    return {row.name: row for verdict in verdicts(case) for row in verdict.rows}
 
 
-def verdicts(case: str) -> list[Record]:
-    """Return a case's comparison of all rows with one seed, and that of the contenders with three."""
-    return [json.loads(result_file(case, seeds).read_text()) for seeds in (1, 3)]
+def winners(case: str) -> list[str]:
+    """Return the best row, and those that tie with it."""
+    verdict = verdicts(case)[-1]
+    return [verdict.best, *verdict.ties]
 
 
-def _rows(case: str) -> dict[str, Record]:
-    """Return a case's rows by name, each with as many seeds as it has."""
-    return {row["name"]: row for verdict in verdicts(case) for row in verdict["rows"]}
-
-
-def _winner(case: str) -> str:
-    """Return the best row. Both comparisons must agree on it, because `_speedup` merges their ranges."""
-    (name,) = {verdict["best"] for verdict in verdicts(case)}
-    return str(name)
-
-
-def _speedup(case: str) -> str:
+def speedup(case: str) -> str:
     """Return a range that holds in both comparisons, because only the first has all baselines."""
-    lows, highs = zip(*filter(None, (verdict["speedup_range"] for verdict in verdicts(case))), strict=True)
+    lows, highs = zip(*filter(None, (verdict.speedup_range for verdict in verdicts(case))), strict=True)
     return format_range(min(lows), None if None in highs else max(highs))
 
 
-def _column(case: str) -> dict[str, list[str]]:
-    """Return the loss and the steps of each row, followed by the figures that derive from them."""
-    rows = _rows(case)
-    (ddp,) = json.loads(result_file(CASES[case].optimizer.lower(), 3).read_text())["rows"]
-    cells = {}
-    for name, row in (rows | {"DDP at equal tokens": ddp}).items():
-        label = f"{POWERSGD}, rank {row['exchange']['compress.rank']}" if name == THIS_JOB else name
-        cells[label] = [spread(row["scores"], 3), str(row["steps"])]
-    for label, name in (("winner's gap to it", _winner(case)), ("GoSGD's gap to it", "GoSGD")):
-        cells[label] = [f"{rows[name]['score'] / ddp['score'] - 1:+.1%}", ""]
-    return cells | {"winner's speed-up": [_speedup(case), ""]}
+def _cluster(case: str) -> str:
+    link, workers, _ = case.split("_")
+    return f"{_LINKS[link]}, {_WORKERS[workers]}"
 
 
-def _losses_table(optimizer: str) -> str:
-    header, columns = ["test loss"], []
-    for name, case in CASES.items():
-        if case.optimizer == optimizer:
-            header += [f"{case.link}, {case.workers}", "steps"]
-            columns.append(_column(name))
-    rows = []
-    for label in max(columns, key=len):  # only the cases at 120 Mbit/s have a second PowerSGD row
-        rows.append([label, *(cell for column in columns for cell in column.get(label, ["", ""]))])
-    return report.grid(header, rows)
+def _optimizer(case: str) -> str:
+    return case.rpartition("_")[2]
 
 
-def _winners_table() -> str:
-    rows = []
-    for name, case in CASES.items():
-        winner = _winner(name)
-        losses = [f"{_rows(name)[method]['score']:.2f}" for method in (winner, "GoSGD", POWERSGD)]
-        rows.append([", ".join(case), winner, _speedup(name), *losses])
-    return report.grid(["case", "winner", "speed-up", "loss", "GoSGD", "PowerSGD"], rows)
+def _gap(row: VerdictRow, reference: str) -> str:
+    """Return how far a row ends above DDP at equal tokens."""
+    return f"{row.score / stored.verdict(reference).winner.score - 1:+.1%}"
+
+
+def _speedups_table() -> str:
+    lines = []
+    for case in finished_cases():
+        gap = _gap(rows(case)[winners(case)[0]], _optimizer(case))
+        result = [" or ".join(winners(case)), best_baseline(stored.verdict(case)).method, speedup(case), gap]
+        lines.append([_cluster(case), _OPTIMIZERS[_optimizer(case)], *result])
+    return report.grid(["cluster", "optimizer", "winner", "best baseline", "speed-up", "gap to DDP"], lines)
+
+
+def _advice_table() -> str:
+    lines = [[_cluster(case), " or ".join(winners(case)), speedup(case)] for case in finished_cases()]
+    return report.grid(["your cluster", "use", "speed-up over the best alternative"], [*_FAST_CLUSTERS, *lines])
+
+
+def _ranking_table(ranked: Iterable[VerdictRow], reference: str) -> str:
+    ddp = stored.verdict(reference).winner
+    lines = [["*DDP at equal tokens*", "", str(ddp.steps), spread(ddp.scores, 3), ""]]
+    for row in sorted(ranked, key=lambda row: row.score):
+        name = row.name.removesuffix(" (as configured)")
+        lines.append([name, row.settings, str(row.steps), spread(row.scores, 3), _gap(row, reference)])
+    return report.grid(["method", "settings", "steps", "test loss", "gap to DDP"], lines)
 
 
 def _table(name: str) -> str:
-    if name in {case.optimizer for case in CASES.values()}:
-        return _losses_table(name)
-    return _winners_table() if name == "winners" else tables.table(name)
+    if name in CASES:
+        return _ranking_table(rows(name).values(), _optimizer(name))
+    if name.removesuffix("_plain") in CASES:
+        return _ranking_table(stored.verdict(name).rows, "adamw_plain")
+    summaries = {"speedups": _speedups_table, "advice": _advice_table}
+    return summaries[name]() if name in summaries else tables.table(name)
 
 
 def filled(page: Path) -> str:
     """Return a page with current tables."""
     return report.filled(page.read_text(), _table)
+
+
+def update() -> None:
+    for page in PAGES:
+        page.write_text(filled(page))
+    _PICTURE.write_bytes(render_verdict(stored.verdict(LARGER_CASE)).png)

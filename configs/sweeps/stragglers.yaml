@@ -3,7 +3,7 @@ name: stragglers
 data: {name: digits, batch_size: 4, held_out: test}
 model: {name: mlp, hidden: [128]}
 optimizer: {name: sgd, lr: 0.3, schedule: {name: cosine, warmup: 10}}
-train: {steps: 150}
+train: {steps: 150, sampling: independent}  # the sampling with which the variants were tuned
 run: {workers: 8, log_every: 25, eval_every: 5, tensorboard: false}
 # Sending the 38 kB of this model takes about as long as a step, as for 12M parameters at 4 Gbit/s.
 simulate: {step_time: 0.1, jitter: 0.7, bandwidth: 3Mbit/s, latency: 1ms}

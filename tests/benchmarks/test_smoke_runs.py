@@ -40,9 +40,9 @@ def test_fine_tuning_lowers_the_loss_of_a_pretrained_model(quick, results, tmp_p
     assert max(gossip, synchronous) < before
 
 
-def test_orthogonalized_gosgd_is_compared_with_plain_gosgd_and_async_diloco(quick, results, tmp_path):
+def test_gosgd_and_ddp_are_compared_with_and_without_orthogonalized_updates(quick, results, tmp_path):
     orthogonal_updates.main([*quick, f"--out={tmp_path}"])
-    assert len({row["loss"] for row in results()}) == 3
+    assert len({row["loss"] for row in results()}) == 4
 
 
 def test_saving_is_compared_with_hashing_and_writing(quick, results):
