@@ -230,9 +230,12 @@ def preempt_and_finish(slurm, job, script, run):
     slurm("sbatch", "--partition=high", "--nodes=2", "--exclusive", "--wrap=rm very_slowly")
     wait_until(lambda: not (job / "very_slowly").exists())
     assert len(list(run.glob("checkpoints/worker-*/step-*"))) == 2
-    slurm("scontrol", "update", f"JobId={number}", "StartTime=now")  # SLURM delays a requeued job by two minutes
+    # SLURM delays a requeued job by two minutes. In the very second of the requeue, slurmd would refuse to launch it.
+    slurm("scontrol", "update", f"JobId={number}", "StartTime=now+2")
     wait_until(lambda: not slurm("squeue", "--noheader"))
-    assert {"JobState=COMPLETED", "Restarts=1"} < set(slurm("scontrol", "show", "job", number).split())
+    state = slurm("scontrol", "show", "job", number)
+    logs = [f"{log.name}:\n{log.read_text()}" for log in sorted(job.glob("**/logs/*.log"))]
+    assert {"JobState=COMPLETED", "Restarts=1"} < set(state.split()), "\n".join([state, *logs])
     assert summary(run)["interrupted"] is False
 
 
