@@ -1,6 +1,6 @@
 """Train comparisons of the language-model study, store their results, and update the manual and the README.
 
-    python -m benchmarks.study 1gbit_stragglers_muon 1gbit_stragglers_muon_seeds
+    python -m benchmarks.study --stdlib Python-3.11.7/Lib 1gbit_stragglers_muon 1gbit_stragglers_muon_seeds
 
 The same command continues after an interruption. Without a name, it only fills the pages from the stored results.
 """
@@ -11,14 +11,15 @@ import sys
 from pathlib import Path
 
 from benchmarks.common import command_line, report
-from benchmarks.study import comparisons, pages, stored
+from benchmarks.study import comparisons, pages, stored, text
 from gosgd.launch.argument_parser import Parser, WideHelpFormatter
 from gosgd.utils.errors import UserError
 
 
-def measure(name: str, runs: Path) -> None:
+def measure(name: str, runs: Path, stdlib: Path | None) -> None:
+    text.write_text(stdlib, text_file := runs / "python.txt")
     comparison = comparisons.comparison(name)
-    arguments = comparison.arguments(runs)
+    arguments = comparison.arguments(runs, text_file)
     report.progress(f"gosgd {shlex.join(arguments)}")
     if code := subprocess.run([sys.executable, "-m", "gosgd", *arguments]).returncode:
         raise SystemExit(code)
@@ -29,13 +30,14 @@ def main(arguments: list[str] | None = None) -> None:
     parser = Parser(prog="python -m benchmarks.study", description=__doc__, formatter_class=WideHelpFormatter)
     expected = f"some of {', '.join(comparisons.NAMES)}"
     parser.add_argument("names", nargs="*", metavar="NAME", help=expected)
+    parser.add_argument("--stdlib", type=Path, metavar="DIR", help="standard library of Python 3.11.7, the text")
     parser.add_argument("--out", type=Path, default=Path("runs/study"), help="folder of the comparisons")
     args = parser.parse_args(arguments)
     with command_line.mistakes(parser):
         if unknown := [name for name in args.names if name not in comparisons.NAMES]:
             raise UserError(f"got {', '.join(unknown)}, expected {expected}")
         for name in args.names:
-            measure(name, args.out)
+            measure(name, args.out, args.stdlib)
         pages.update()
 
 

@@ -4,11 +4,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.study import stored
-from gosgd.launch.experiments.compare.rows import DDP, GOSGD, THIS_JOB, WITH_ACCUMULATION
+from gosgd.launch.experiments.compare import rows
 from gosgd.launch.experiments.report.verdict import ComparisonVerdict, VerdictRow
 
 FOLDER = Path(__file__).resolve().parent
 CASES = ("1gbit_equal_adamw", "1gbit_stragglers_muon", "120mbit_equal_muon", "120mbit_stragglers_adamw")
+_FASTER_LINK = {"120mbit_equal_muon": "1gbit_stragglers_muon", "120mbit_stragglers_adamw": "1gbit_equal_adamw"}
+"""For each case at 120 Mbit/s, the case at 1 Gbit/s with the same optimizer."""
 LARGER_CASE = "1gbit_stragglers_muon"
 """The case that tests the shrinking. It was chosen before any result, as the one in which we expected GoSGD to win."""
 SHRINK = (
@@ -16,13 +18,13 @@ SHRINK = (
     *("model.layers=2", "model.heads=4", "model.width=64"),
     *("train.steps=600", "train.grad_accum_steps=1", "train.precision=auto", "train.compile=false"),
 )
-"""The trials: 120,000 parameters and 20 tokens per parameter, on Python's standard library."""
+"""The trials: 120,000 parameters and 20 tokens per parameter."""
 _LARGER = ("model.layers=3", "model.width=112", "data.batch_size=16", "train.steps=1200")
 """Four times the parameters and tokens. Depth, width, batch size and steps all grow towards those of the real job."""
-_KINDS = ("_seeds", "_plain", "_larger")
-_RATES = {"muon": "0.032,0.064", "adamw": "0.016,0.032"}
-_NOT_FAR_BEHIND = 0.03
-"""A row gets three seeds if its first ends within this fraction of the winner's loss."""
+SERVER_METHODS = ("easgd", "downpour")
+_KINDS = ("seeds", "plain", "larger", *SERVER_METHODS)
+_RATES = {"muon": "0.032,0.064", "adamw": "0.016,0.032", "plain": "0.004,0.008"}
+"""The first learning rates of a grid, which grows until the best one is inside it."""
 
 
 class Comparison(NamedTuple):
@@ -33,16 +35,15 @@ class Comparison(NamedTuple):
     options: list[str]
     shrink: tuple[str, ...] = SHRINK
 
-    def arguments(self, runs: Path) -> list[str]:
-        grid = f"optimizer.lr={_RATES[self.job.rpartition('_')[2]]},..."
-        options = [*self.options, "--out", str(runs / self.out), "--tune", grid]
-        return ["compare", str(FOLDER / f"{self.job}.yaml"), *options, "--shrink", *self.shrink]
+    def arguments(self, runs: Path, text: Path) -> list[str]:
+        options = [*self.options, "--out", str(runs / self.out), "--shrink", *self.shrink, f"data.path={text}"]
+        return ["compare", str(FOLDER / f"{self.job}.yaml"), *options]
 
 
 NAMES = (
     *(f"{case}{suffix}" for case in CASES for suffix in ("", "_seeds")),
-    *(f"{case}_plain" for case in CASES if case.endswith("adamw")),
-    *("muon", "adamw", "adamw_plain"),
+    *(f"{case}_{method}" for case in _FASTER_LINK for method in SERVER_METHODS),
+    *("1gbit_equal_adamw_plain", "muon", "adamw", "adamw_plain"),
     f"{LARGER_CASE}_larger",
 )
 """All comparisons, each after those from whose results it takes its rows."""
@@ -50,23 +51,45 @@ NAMES = (
 
 def comparison(name: str) -> Comparison:
     job, _, kind = name.rpartition("_") if name.endswith(_KINDS) else (name, "", "")
+    tuning = ["--tune", f"optimizer.lr={_RATES['plain' if kind == 'plain' else job.rpartition('_')[2]]},..."]
     if job not in CASES:  # without a bandwidth, DDP takes all the steps
         optimizer = [f"train.orthogonalize={kind != 'plain'}"] if job == "adamw" else []
-        return Comparison(job, name, [*optimizer, "--methods", DDP, "--seeds", "3"])
+        seeds = [] if kind == "plain" else ["--seeds", "3"]
+        return Comparison(job, name, [*optimizer, "--methods", rows.DDP, *seeds, *tuning])
     if kind == "plain":
-        own = "exchange={method: async_diloco, orthogonalize: true}"  # its default with plain AdamW
-        return Comparison(job, name, ["train.orthogonalize=false", own, "--methods", f"{GOSGD},{THIS_JOB}"])
-    if not kind:
-        return Comparison(job, job, ["--methods", "default,easgd,downpour"])
-    verdict = stored.verdict(job)
-    others = [row for row in verdict.ranked(verdict.rows) if not row.is_baseline]
-    baseline = best_baseline(verdict).method
-    baseline = WITH_ACCUMULATION.get(baseline, baseline)
+        return Comparison(job, name, ["train.orthogonalize=false", "--methods", rows.GOSGD, *tuning])
+    if kind in SERVER_METHODS:  # they are far behind, and their grids would take as long as those of the winners
+        faster = stored.verdict(_FASTER_LINK[job])
+        row = next(row for row in faster.rows if row.name == rows.METHOD_NAMES[kind])
+        return Comparison(job, name, [f"train.orthogonalize={faster.orthogonalize}", "--methods", kind], _rate_of(row))
+    if kind:
+        return _repetition(name, job, kind, tuning)
+    methods = [rows.DEFAULT, *SERVER_METHODS]
+    if job in _FASTER_LINK:  # the link does not matter to workers that never communicate
+        methods = [
+            rows.THIS_JOB,
+            *(row for row in rows.DEFAULT_ROWS if row not in (rows.NO_COMMUNICATION, rows.ONE_NODE)),
+        ]
+    return Comparison(job, job, ["--methods", ",".join(methods), *tuning])
+
+
+def _repetition(name: str, case: str, kind: str, tuning: list[str]) -> Comparison:
+    """Return the comparison of a case's best rows with three seeds, or with a larger model."""
+    verdict = stored.verdict(case)
+    baseline = best_baseline(verdict)
+    method = rows.WITH_ACCUMULATION.get(baseline.method, baseline.method)
     if kind == "larger":
-        methods = [others[0].name, others[1].name, baseline]
-        return Comparison(job, name, ["--methods", ",".join(methods)], (*SHRINK, *_LARGER))
-    methods = [row.name for row in others if row.score <= (1 + _NOT_FAR_BEHIND) * others[0].score]
-    return Comparison(job, job, ["--methods", ",".join([*methods, baseline]), "--seeds", "3"])
+        first, second, *_ = (row.name for row in verdict.ranked(verdict.rows) if not row.is_baseline)
+        return Comparison(case, name, ["--methods", f"{first},{second},{method}"], (*_rate_of(baseline), *_LARGER))
+    options = ["--methods", ",".join([verdict.best, *verdict.ties, method]), "--seeds", "3"]
+    if case == "1gbit_equal_adamw":  # tuning has chosen the same rate for all these rows
+        return Comparison(case, name, ["train.orthogonalize=true", *options], _rate_of(baseline))
+    return Comparison(case, case, [*options, *tuning])
+
+
+def _rate_of(row: VerdictRow) -> tuple[str, ...]:
+    """Return the overrides for trials in which all rows have this row's tuned learning rate."""
+    return *SHRINK, f"optimizer.lr={row.tuned['optimizer.lr']}"
 
 
 def best_baseline(verdict: ComparisonVerdict) -> VerdictRow:

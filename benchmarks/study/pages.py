@@ -7,7 +7,7 @@ from benchmarks.common import report
 from benchmarks.common.train_command import ROOT
 from benchmarks.papers.result_pages import spread
 from benchmarks.study import stored
-from benchmarks.study.comparisons import CASES, LARGER_CASE, best_baseline
+from benchmarks.study.comparisons import CASES, LARGER_CASE, SERVER_METHODS, best_baseline
 from benchmarks.time_to_loss import tables
 from gosgd.launch.experiments.report.charts import render_verdict
 from gosgd.launch.experiments.report.verdict import ComparisonVerdict, VerdictRow, format_range
@@ -36,7 +36,8 @@ def verdicts(case: str) -> list[ComparisonVerdict]:
 
 def rows(case: str) -> dict[str, VerdictRow]:
     """Return a case's rows at equal time by name, each with as many seeds as it has."""
-    return {row.name: row for verdict in verdicts(case) for row in verdict.rows}
+    servers = [stored.verdict(name) for method in SERVER_METHODS if stored.path(name := f"{case}_{method}").is_file()]
+    return {row.name: row for verdict in (*verdicts(case), *servers) for row in verdict.rows}
 
 
 def winners(case: str) -> list[str]:
@@ -83,9 +84,21 @@ def _ranking_table(ranked: Iterable[VerdictRow], reference: str) -> str:
     ddp = stored.verdict(reference).winner
     lines = [["*DDP at equal tokens*", "", str(ddp.steps), spread(ddp.scores, 3), ""]]
     for row in sorted(ranked, key=lambda row: row.score):
-        name = row.name.removesuffix(" (as configured)")
+        name = row.name.replace("as configured", "PowerSGD")  # the job's own exchange has a higher rank
         lines.append([name, row.settings, str(row.steps), spread(row.scores, 3), _gap(row, reference)])
     return report.grid(["method", "settings", "steps", "test loss", "gap to DDP"], lines)
+
+
+def _sizes_table() -> str:
+    """Return the rows that were trained in both sizes, with the same seed."""
+    sizes = {"as above": stored.verdict(LARGER_CASE), "four times as large": stored.verdict(f"{LARGER_CASE}_larger")}
+    names = [row.name for row in sizes["four times as large"].rows]
+    lines = []
+    for size, verdict in sizes.items():
+        assert verdict.speedup_range
+        losses = {row.name: f"{row.score:.3f}" for row in verdict.rows}
+        lines.append([size, *(losses[name] for name in names), format_range(*verdict.speedup_range)])
+    return report.grid(["model", *names, "speed-up"], lines)
 
 
 def _table(name: str) -> str:
@@ -93,7 +106,7 @@ def _table(name: str) -> str:
         return _ranking_table(rows(name).values(), _optimizer(name))
     if name.removesuffix("_plain") in CASES:
         return _ranking_table(stored.verdict(name).rows, "adamw_plain")
-    summaries = {"speedups": _speedups_table, "advice": _advice_table}
+    summaries = {"speedups": _speedups_table, "advice": _advice_table, "sizes": _sizes_table}
     return summaries[name]() if name in summaries else tables.table(name)
 
 

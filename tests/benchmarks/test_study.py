@@ -2,6 +2,7 @@
 
 import json
 import platform
+import sysconfig
 
 import pytest
 import yaml
@@ -20,12 +21,11 @@ def test_the_pages_show_the_stored_results(page):
     assert pages.filled(page) == page.read_text()
 
 
-def test_all_results_belong_to_the_study_and_share_its_text():
+def test_all_results_belong_to_the_study():
     assert sorted(file.stem for file in stored.FOLDER.iterdir()) == sorted(STORED)
-    assert len({stored.record(name)["python"] for name in STORED}) == 1  # the text is Python's standard library
 
 
-@pytest.mark.parametrize("name", STORED)
+@pytest.mark.parametrize("name", [name for name in STORED if "--tune" in comparisons.comparison(name).options])
 def test_each_stored_learning_rate_is_the_best_and_inside_its_grid(name):
     record = stored.record(name)
     for row in record["rows"] + record["longer_rows"]:
@@ -63,3 +63,11 @@ def test_an_unknown_comparison_is_rejected(capsys):
     with pytest.raises(SystemExit) as ended:
         study.main(["2gbit"])
     assert ended.value.code == 2 and "got 2gbit, expected some of 1gbit_equal_adamw" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("options", [[], ["--stdlib", sysconfig.get_path("stdlib")]], ids=["none", "this Python's"])
+def test_another_text_is_rejected(options, tmp_path, capsys):
+    with pytest.raises(SystemExit) as ended:
+        study.main(["muon", "--out", str(tmp_path), *options])
+    assert ended.value.code == 2 and "expected the standard library of Python 3.11.7" in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())
