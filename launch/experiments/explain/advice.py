@@ -181,15 +181,8 @@ _TEMPLATES = [
         exchange={"method": "gosgd", "rho": "auto"},
     ),
     Recommendation(
-        f"a slow network (under {FAST_LINK} copies per step) and Adam(W) with orthogonalized updates",
-        "`{}`",
-        lambda cluster: cluster.has_slow_link and cluster.orthogonalization_steps is not None,
-        f"[Ties with PerSyn for first]({_LANGUAGE_MODEL}#adamw)",
-        optimizers=("adam", "adamw"),
-        exchange={"method": "gosgd", "rho": "auto", "compress": "modulo"},
-    ),
-    Recommendation(
-        f"a slow network (under {FAST_LINK} copies per step), up to {MOST_DILOCO_WORKERS} workers, and Adam(W) or SGD",
+        f"a slow network (under {FAST_LINK} copies per step), up to {MOST_DILOCO_WORKERS} workers, and Adam(W) or SGD"
+        " without orthogonalized updates",
         "`{}`, or `gosgd run --exchange method=async_diloco`",
         lambda cluster: cluster.has_slow_link and cluster.workers <= MOST_DILOCO_WORKERS,
         f"[Ahead of all baselines]({_LANGUAGE_MODEL}#adamw), and orthogonalizes only rarely; no result with SGD",
@@ -197,7 +190,8 @@ _TEMPLATES = [
         exchange={"method": "async_diloco"},
     ),
     Recommendation(
-        f"a slow network of at least {VERY_SLOW_LINK} copies per step, equally fast workers, and Adam(W)",
+        f"a slow network of at least {VERY_SLOW_LINK} copies per step, equally fast workers, and Adam(W) without"
+        " orthogonalized updates",
         "DDP with PowerSGD: `{}`",
         lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
         f"[The best baseline]({_LANGUAGE_MODEL}#adamw)",
@@ -215,7 +209,7 @@ _TEMPLATES = [
         " workers",
         "`{}`",
         _suits_persyn,
-        f"[The lowest loss with Muon on real links]({_LANGUAGE_MODEL}#wall-clock-time)",
+        f"[First with Muon]({_LANGUAGE_MODEL}#muon), also [on real links]({_LANGUAGE_MODEL}#wall-clock-time)",
         stragglers="none",
         n_formula=f", if `gosgd explain` finds an N up to {_MAX_PERIOD}. It uses more bits if they fit",
         exchange={
@@ -232,7 +226,7 @@ _TEMPLATES = [
         f"a slow network (under {FAST_LINK} copies per step), also with stragglers",
         "`{}`",
         lambda cluster: cluster.has_slow_link,
-        f"[First with Muon and stragglers]({_LANGUAGE_MODEL}#muon)",
+        f"[First or tied]({_LANGUAGE_MODEL}) with Muon or orthogonalized AdamW, except in the row above",
         exchange={"method": "gosgd", "rho": "auto", "compress": "modulo"},
     ),
     Recommendation(

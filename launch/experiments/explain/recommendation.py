@@ -61,7 +61,9 @@ def recommend(
     if not jobs:
         raise UserError(str(errors[-1]))
     rules.sort(key=lambda rule: (rule.stragglers not in (None, stragglers), rule.stragglers == "none" != stragglers))
-    rules.sort(key=lambda rule: bool(rule.optimizers) and not is_assumed and optimizer not in rule.optimizers)
+    # With `train.orthogonalize`, AdamW learns like Muon, so the same methods suit it.
+    updates = "muon" if cluster.orthogonalization_steps is not None else "adamw" if is_assumed else optimizer
+    rules.sort(key=lambda rule: bool(rule.optimizers) and updates not in rule.optimizers)
     rules.sort(key=lambda rule: rule.exchange is None)
     advice = [{"situation": rule.situation, "choice": rule.choice} for rule in rules]
     if not has_data:

@@ -217,7 +217,7 @@ def test_no_method_is_advised_that_the_job_rejects(explain, job_words):
 
 @pytest.mark.parametrize("hosts", [4, 32])
 def test_a_step_time_that_needs_an_absurd_period_comes_with_a_warning(explain, hosts):
-    cluster = [f"--hosts={hosts}", "--bandwidth=200Mbit/s"]
+    cluster = [f"--hosts={hosts}", "--bandwidth=10Mbit/s"]  # too slow for PerSyn, so GoSGD is advised
     assert " steps\n# warning: the workers would hardly" in explain("--model-size=999999999999TB", *cluster)
     assert " steps\n\n" in explain("--model-size=498MB", *cluster)
 
@@ -231,7 +231,7 @@ def test_one_cluster_has_one_answer_with_its_assumptions(explain):
     texts = [explain(*job.split(), "--model-size=498MB", *LINK[1:]) for job in jobs]
     for text in texts:
         assert (
-            text.startswith("exchange: {method: gosgd")
+            text.startswith("exchange: {method: persyn")
             and "orthogonalize: true}" in text
             and "unknown size" not in text
         )

@@ -227,12 +227,12 @@ def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkey
         (0.01, "--workers 2 --hosts 1", ["fully_sync", "balanced_sync", "gosgd"]),
         (1.4, "--workers 2", ["async_diloco", "modulo", "powersgd"]),
         (1.25, "--workers 4 --hosts 2", ["async_diloco", "modulo", "powersgd", "train.replicate"]),
-        (0.25, "--workers 17 optimizer.name=adamw", ["modulo", "powersgd", "modulo", "orthogonalize"]),
+        (0.25, "--workers 17 optimizer.name=adamw", ["modulo", "powersgd", "orthogonalize"]),
         (0.25, "--workers 17 optimizer.name=adamw train.init_from=weights.pt", ["powersgd", "modulo"]),
         (
             0.25,
             "--workers 17 optimizer.name=adamw simulate.step_time=1 simulate.jitter=0.7",
-            ["modulo", "modulo", "powersgd", "orthogonalize"],
+            ["modulo", "powersgd", "orthogonalize"],
         ),
         (0.125, "--workers 8", ["async_diloco", "tau: 2, blocks: 2, overlap_steps: 1, compress: int4", "modulo"]),
         (
@@ -240,7 +240,7 @@ def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkey
             "--workers 8 optimizer.name=muon",
             ["tau: 2, blocks: 2, overlap_steps: 1, compress: sign", "modulo", "async_diloco"],
         ),
-        (0.01, "--workers 16 optimizer.name=adamw", ["modulo", "async_diloco", "sign", "modulo", "orthogonalize"]),
+        (0.01, "--workers 16 optimizer.name=adamw", ["sign", "modulo", "async_diloco", "orthogonalize"]),
         (0.003, "--workers 8", ["async_diloco", "modulo"]),
         (0.01, "--workers 17", ["modulo"]),
         (0.01, "--workers 2 train.replicate=2", ["async_diloco", "sign", "modulo", "train.replicate"]),
