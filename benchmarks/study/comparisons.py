@@ -23,7 +23,7 @@ _LARGER = ("model.layers=3", "model.width=112", "data.batch_size=16", "train.ste
 """Four times the parameters and tokens. Depth, width, batch size and steps all grow towards those of the real job."""
 SERVER_METHODS = ("easgd", "downpour")
 _KINDS = ("seeds", "plain", "larger", *SERVER_METHODS)
-_RATES = {"muon": "0.032,0.064", "adamw": "0.016,0.032", "plain": "0.004,0.008"}
+_RATES = {"muon": "0.032,0.064", "adamw": "0.016,0.032"}
 """The first learning rates of a grid, which grows until the best one is inside it."""
 
 
@@ -51,7 +51,7 @@ NAMES = (
 
 def comparison(name: str) -> Comparison:
     job, _, kind = name.rpartition("_") if name.endswith(_KINDS) else (name, "", "")
-    tuning = ["--tune", f"optimizer.lr={_RATES['plain' if kind == 'plain' else job.rpartition('_')[2]]},..."]
+    tuning = ["--tune", f"optimizer.lr={_RATES[job.rpartition('_')[2]]},..."]
     if job not in CASES:  # without a bandwidth, DDP takes all the steps
         optimizer = [f"train.orthogonalize={kind != 'plain'}"] if job == "adamw" else []
         seeds = [] if kind == "plain" else ["--seeds", "3"]
