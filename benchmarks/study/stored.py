@@ -32,7 +32,8 @@ def verdict(name: str) -> ComparisonVerdict:
 def store(name: str, folder: Path) -> None:
     """Store the verdict of a finished comparison, with the versions, and each row's settings and tuning trials."""
     entries = json.loads((folder / VERDICT_FILE).read_text())
-    trials = read_all([run.directory.path for run in SweepFolder(folder).trials_folder().runs()])
+    trial_paths = [run.directory.path for run in SweepFolder(folder).trials_folder().runs()]
+    trials = read_all(trial_paths) if trial_paths else []
     for row in (*entries["rows"], *entries["longer_rows"]):
         runs = read_all([folder / run for run in row.pop("runs")])
         own_trials = [trial for trial in trials if _untuned(trial) == _untuned(runs[0])]
