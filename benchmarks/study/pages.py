@@ -24,11 +24,6 @@ _FAST_CLUSTERS = (
 """The README's rows from docs/results/time_to_accuracy.md."""
 
 
-def finished_cases() -> list[str]:
-    """Return the cases that have a result. Each takes hours, so they are published one by one."""
-    return [case for case in CASES if stored.path(case).is_file()]
-
-
 def verdicts(case: str) -> list[ComparisonVerdict]:
     """Return a case's comparison of all methods and, if it is stored, that of the best ones with three seeds."""
     return [stored.verdict(name) for name in (case, f"{case}_seeds") if stored.path(name).is_file()]
@@ -68,7 +63,7 @@ def _gap(row: VerdictRow, reference: str) -> str:
 
 def _speedups_table() -> str:
     lines = []
-    for case in finished_cases():
+    for case in CASES:
         gap = _gap(rows(case)[winners(case)[0]], _optimizer(case))
         result = [" or ".join(winners(case)), best_baseline(stored.verdict(case)).method, speedup(case), gap]
         lines.append([_cluster(case), _OPTIMIZERS[_optimizer(case)], *result])
@@ -76,7 +71,7 @@ def _speedups_table() -> str:
 
 
 def _advice_table() -> str:
-    lines = [[_cluster(case), " or ".join(winners(case)), speedup(case)] for case in finished_cases()]
+    lines = [[_cluster(case), " or ".join(winners(case)), speedup(case)] for case in CASES]
     return report.grid(["your cluster", "use", "speed-up over the best alternative"], [*_FAST_CLUSTERS, *lines])
 
 
