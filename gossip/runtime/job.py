@@ -308,7 +308,19 @@ def _rendezvous(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirect
             group_by_host, store, signing_key, _key_prefix(shard), rank // num_shards, workers // num_shards, address
         )
         # Use a longer timeout than `group_by_host`, so that its error, which lists the missing workers, comes first.
-        return _call_store(rank, 3 * RENDEZVOUS_TIMEOUT_S, discover_hosts)
+        directory, hosts = _call_store(rank, 3 * RENDEZVOUS_TIMEOUT_S, discover_hosts)
+    if not _torchrun_hosts_store():
+        _leave_rendezvous(store, rank, workers)
+    return directory, hosts
+
+
+def _leave_rendezvous(store: Store, rank: int, workers: int) -> None:
+    """Keep rank 0 here until all workers have read the store, which ends with it if it refuses the job next."""
+    keys = [f"{_key_prefix(None)}/left/{other}" for other in range(workers)]
+    store.set(keys[rank], "")
+    if rank == 0:
+        with contextlib.suppress(dist.DistStoreError):  # a worker has died, or runs another version of gosgd
+            store.wait(keys, timedelta(seconds=_SLOW_RENDEZVOUS_S))
 
 
 def _open_store(rank: int, workers: int) -> Store:

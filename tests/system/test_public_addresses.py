@@ -1,6 +1,7 @@
 """A job stops before it sends weights over a public address. Here a private address is classified as public."""
 
 import json
+import time
 from functools import partial
 
 import pytest
@@ -11,6 +12,7 @@ from support.machines import FILES, FIRST_HOST, PORT, by_hand, watch
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
 from gosgd.gossip.communication import network
+from gosgd.gossip.communication.store.signed_records import Records
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())]
 
@@ -18,6 +20,18 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_network()), reaso
 def taking_for_public(address, program, arguments):
     network.is_public = address.__eq__
     subprocess_handler.Popen = Fork  # so that the children of `gosgd run --nnodes` inherit the classification
+    return program(arguments)
+
+
+def reading_late(program, arguments):
+    """Run a program as on a busy host, which reads the other hosts' records long after they have read its own."""
+    get = Records.get
+
+    def get_late(*given):
+        time.sleep(1)
+        return get(*given)
+
+    Records.get = get_late
     return program(arguments)
 
 
@@ -64,7 +78,7 @@ def test_attach_raises_on_all_hosts_if_one_has_a_public_address(machines, outcom
         if outcome == "allowed":
             script = FILES["attached.py"].replace("method=", 'allow=["public_address"], method=')
             (machine.folder / "attached.py").write_text(script)
-        program = partial(taking_for_public, first.address, python)
+        program = partial(taking_for_public, first.address, partial(reading_late, python) if rank else python)
         machine.start(program, "attached.py fully_sync", **by_hand(rank, FIRST_HOST))
     if outcome == "allowed":
         watch(first, second)
