@@ -200,12 +200,16 @@ class Planner:
         """Return the row with the default periods, or with longer ones if its workers would wait for the server."""
         exchange = settings["exchange"]
         defaults = with_values(self.job, settings).config.exchange
+        best = None
         for amount in _AMOUNTS:
             periods = {key: amount * getattr(defaults, key) for key in _SERVER_PERIODS[exchange["method"]]}
             row = self._predicted(method, settings | {"exchange": exchange | periods}, budget_s)
-            if row.steps >= _KEPT_STEPS * self.steps or 2 * max(periods.values()) >= row.steps:
+            if best is None or row.steps >= min(periods.values()):  # otherwise the server would never get an update
+                best = row
+            if row.steps >= _KEPT_STEPS * self.steps:
                 break
-        return row
+        assert best is not None
+        return best
 
     def _alone(self, method: str, budget_s: float) -> Row:
         """Return the row of the fastest GPU or node. With accumulation, it keeps about the job's steps."""

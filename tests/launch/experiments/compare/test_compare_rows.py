@@ -6,7 +6,7 @@ import torch
 from gosgd.configs.loader import load, with_values
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.experiments.compare.planner import Planner
-from gosgd.launch.experiments.compare.rows import LATE_POWERSGD, POWERSGD, select_rows
+from gosgd.launch.experiments.compare.rows import LATE_POWERSGD, METHOD_NAMES, POWERSGD, select_rows
 from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.trainers.config import RunConfig
 
@@ -129,6 +129,13 @@ def test_methods_with_a_server_exchange_as_rarely_as_its_link_requires():
     )
     assert (fast.method, fast.settings["exchange"]["tau"]) == ("EASGD", 10)
     assert slow.settings["exchange"]["tau"] > 10 and slow.steps >= 2 / 3 * 200
+
+
+@pytest.mark.parametrize("method", ["easgd", "downpour"])
+def test_a_server_that_leaves_only_a_few_steps_gets_longer_periods(method):
+    (row,) = planner("simulate.bandwidth=120Mbit/s", "train.steps=600").rows([METHOD_NAMES[method]])
+    exchange = row.settings["exchange"]
+    assert row.steps > 100 and row.steps >= exchange.get("n_push", exchange.get("tau"))
 
 
 def test_other_methods_can_be_added_to_the_default_rows():
