@@ -26,12 +26,16 @@ _FAST_CLUSTERS = (
 
 def verdicts(case: str) -> list[ComparisonVerdict]:
     """Return a case's comparison of all methods and, if it is stored, that of the best ones with three seeds."""
-    return [stored.verdict(name) for name in (case, f"{case}_seeds") if stored.path(name).is_file()]
+    return _stored([case, f"{case}_seeds"])
+
+
+def _stored(names: Iterable[str]) -> list[ComparisonVerdict]:
+    return [stored.verdict(name) for name in names if stored.path(name).is_file()]
 
 
 def rows(case: str) -> dict[str, VerdictRow]:
     """Return a case's rows at equal time by name, each with as many seeds as it has."""
-    servers = [stored.verdict(name) for method in SERVER_METHODS if stored.path(name := f"{case}_{method}").is_file()]
+    servers = _stored(f"{case}_{method}" for method in SERVER_METHODS)
     return {row.name: row for verdict in (*verdicts(case), *servers) for row in verdict.rows}
 
 

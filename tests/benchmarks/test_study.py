@@ -13,6 +13,10 @@ from benchmarks.study import comparisons, pages, stored
 from gosgd.launch.cli.main import main
 
 STORED = [name for name in comparisons.NAMES if stored.path(name).is_file()]
+SMALL_COMPARISON = (
+    *("compare", "digits", "train={steps: 4, orthogonalize: false}"),
+    *("--bandwidth=1Gbit/s", "--step-time=1s", "--workers=2", "--methods=one worker"),
+)
 
 
 @pytest.mark.parametrize("page", pages.PAGES, ids=lambda page: page.name)
@@ -45,9 +49,7 @@ def test_explain_recommends_a_winner_of_each_case(case, capsys):
 
 @pytest.mark.slow
 def test_a_comparison_is_stored_with_its_trials_and_the_python_version(tmp_path, monkeypatch):
-    cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=2", "--methods=one worker"
-    job = "digits", "train={steps: 4, orthogonalize: false}"
-    assert forked(["compare", *job, *cluster, "--tune", "optimizer.lr=0.01,0.1", f"--out={tmp_path / 'a'}"]) == 0
+    assert forked([*SMALL_COMPARISON, "--tune", "optimizer.lr=0.01,0.1", f"--out={tmp_path / 'a'}"]) == 0
     monkeypatch.setattr(stored, "FOLDER", tmp_path)
     stored.store("digits", tmp_path / "a")
     record = stored.record("digits")
@@ -57,6 +59,15 @@ def test_a_comparison_is_stored_with_its_trials_and_the_python_version(tmp_path,
         [lr, json.loads(file.read_text())["loss"]] for lr, file in zip((0.01, 0.1), trials, strict=True)
     ]
     assert (record["python"], row["exchange"]["method"]) == (platform.python_version(), "none")
+
+
+@pytest.mark.slow
+def test_a_comparison_without_tuning_is_stored(tmp_path, monkeypatch):
+    assert forked([*SMALL_COMPARISON, f"--out={tmp_path / 'a'}"]) == 0
+    monkeypatch.setattr(stored, "FOLDER", tmp_path)
+    stored.store("digits", tmp_path / "a")
+    (row,) = stored.record("digits")["rows"]
+    assert (row["seeds"], row["validation_losses"]) == ([0], [])
 
 
 def test_an_unknown_comparison_is_rejected(capsys):
