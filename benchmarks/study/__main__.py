@@ -16,8 +16,7 @@ from gosgd.launch.argument_parser import Parser, WideHelpFormatter
 from gosgd.utils.errors import UserError
 
 
-def measure(name: str, runs: Path, stdlib: Path | None) -> None:
-    text.write_text(stdlib, text_file := runs / "python.txt")
+def measure(name: str, runs: Path, text_file: Path) -> None:
     comparison = comparisons.comparison(name)
     arguments = comparison.arguments(runs, text_file)
     report.progress(f"gosgd {shlex.join(arguments)}")
@@ -36,8 +35,11 @@ def main(arguments: list[str] | None = None) -> None:
     with command_line.mistakes(parser):
         if unknown := [name for name in args.names if name not in comparisons.NAMES]:
             raise UserError(f"got {', '.join(unknown)}, expected {expected}")
+        text_file = args.out / "python.txt"
+        if args.names:
+            text.write_text(args.stdlib, text_file)
         for name in args.names:
-            measure(name, args.out, args.stdlib)
+            measure(name, args.out, text_file)
         pages.update()
 
 
