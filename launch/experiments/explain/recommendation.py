@@ -61,9 +61,10 @@ def recommend(
     if not jobs:
         raise UserError(str(errors[-1]))
     rules.sort(key=lambda rule: (rule.stragglers not in (None, stragglers), rule.stragglers == "none" != stragglers))
-    # With `train.orthogonalize`, AdamW learns like Muon, so the same methods suit it.
-    updates = "muon" if cluster.orthogonalization_steps is not None else "adamw" if is_assumed else optimizer
-    rules.sort(key=lambda rule: bool(rule.optimizers) and updates not in rule.optimizers)
+    learns_like = "adamw" if is_assumed else optimizer
+    if cluster.orthogonalization_steps is not None:  # with `train.orthogonalize`, Muon's methods suit AdamW too
+        learns_like = "muon"
+    rules.sort(key=lambda rule: bool(rule.optimizers) and learns_like not in rule.optimizers)
     rules.sort(key=lambda rule: rule.exchange is None)
     advice = [{"situation": rule.situation, "choice": rule.choice} for rule in rules]
     if not has_data:
