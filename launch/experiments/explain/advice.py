@@ -185,7 +185,8 @@ _TEMPLATES = [
         " without orthogonalized updates",
         "`{}`, or `gosgd run --exchange method=async_diloco`",
         lambda cluster: cluster.has_slow_link and cluster.workers <= MOST_DILOCO_WORKERS,
-        f"[Ahead of all baselines]({_LANGUAGE_MODEL}#adamw), and orthogonalizes only rarely; no result with SGD",
+        f"[Ahead of all baselines]({_LANGUAGE_MODEL}#adamw) with orthogonalized AdamW; not measured with plain"
+        " AdamW or SGD",
         optimizers=("adam", "adamw", "sgd"),
         exchange={"method": "async_diloco"},
     ),
@@ -194,7 +195,7 @@ _TEMPLATES = [
         " orthogonalized updates",
         "DDP with PowerSGD: `{}`",
         lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
-        f"[The best baseline]({_LANGUAGE_MODEL}#adamw)",
+        f"[The best baseline]({_LANGUAGE_MODEL}#adamw) with orthogonalized AdamW; not measured with plain AdamW",
         stragglers="none",
         n_formula=(
             f", where N is the highest rank up to {_POWERSGD_RANKS[-1]} whose all-reduces take at most half a step."
