@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from gosgd.trainers.loop.worker import Worker
     from gosgd.trainers.optim.muon import MuonAdamW
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"
 
 __all__ = [
     "EASGD",
