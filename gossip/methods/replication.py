@@ -26,11 +26,12 @@ from gosgd.gossip.rules.execution.parameter_vectors import ParameterVectors
 from gosgd.gossip.rules.execution.update_hook import UpdateHook
 from gosgd.gossip.runtime.devices.data_parallel import data_parallel
 from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain, receive_state, send_state
-from gosgd.gossip.runtime.health.recovery import DivergedError, reset_state
+from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
+from gosgd.gossip.weights.optimizer_state import reset_state
 from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard, are_consecutive, find_shard
 from gosgd.gossip.weights.weight_means import average_in_group
 from gosgd.utils.errors import UserError

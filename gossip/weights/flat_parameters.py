@@ -5,7 +5,6 @@ One vector means one copy per message, one `lerp_` per merge and one all_reduce,
 
 import contextlib
 import functools
-import gc
 import hashlib
 import itertools
 import logging
@@ -22,6 +21,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from gosgd.gossip.weights import sharded_replicas
 from gosgd.gossip.weights.local_tensors import layer_patterns, local_tensors
+from gosgd.gossip.weights.optimizer_state import has_cuda_graph
 from gosgd.gossip.weights.sharded_replicas import ShardedTensorSlices, TensorSlice
 from gosgd.gossip.weights.tensor_pieces import all_finite, checksum, iter_chunks, largest_magnitude
 from gosgd.utils.errors import UserError
@@ -84,11 +84,6 @@ _fixed_address_params = WeakIdKeyDictionary()
 def keep_storage_address(parameter: Tensor) -> None:
     """Prevent `FlatParameters` from moving this parameter's storage, because other code holds its data pointer."""
     _fixed_address_params[parameter] = True
-
-
-def _has_cuda_graph() -> bool:
-    # `isinstance` would read `__class__`, which runs the code of lazy proxies.
-    return any(issubclass(type(value), torch.cuda.CUDAGraph) for value in gc.get_objects())
 
 
 class FlatParameters:
@@ -172,7 +167,7 @@ class FlatParameters:
         # FSDP2 with CPU offload needs pinned memory, and would otherwise copy the weights out of the flat vector.
         pin_memory = parameters[0].sharded and template.is_pinned()
         self.vector = torch.zeros(self.dimension, dtype=template.dtype, device=template.device, pin_memory=pin_memory)
-        if template.is_cuda and not any(entry.sharded for entry in entries) and _has_cuda_graph():
+        if template.is_cuda and not any(entry.sharded for entry in entries) and has_cuda_graph():
             for entry in entries:
                 keep_storage_address(entry.tensor)
         flat_views = []

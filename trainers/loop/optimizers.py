@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils._pytree import tree_leaves
 
+from gosgd.gossip.weights.optimizer_state import keep_addresses
 from gosgd.trainers.loop.own_schedulers import OwnSchedulers, find_schedulers, with_inner_schedulers
 from gosgd.trainers.optim.optimizers import param_group_options, restore
 from gosgd.utils.errors import UserError
@@ -158,7 +159,8 @@ class LoopOptimizers:
         results = []
         for optimizer, saved, given, current in zip(self.all, state["states"], state["given"], replayed, strict=True):
             results.append(restore(optimizer, saved, given, current if is_changed else given))
-            for group, options in zip(optimizer.param_groups, current, strict=True):
-                if is_changed and any(scheduler.optimizer is optimizer for scheduler in self._schedulers):
-                    group.update(lr=options["lr"], initial_lr=options["initial_lr"])
+            if is_changed and any(scheduler.optimizer is optimizer for scheduler in self._schedulers):
+                with keep_addresses(optimizer):
+                    for group, options in zip(optimizer.param_groups, current, strict=True):
+                        group.update(lr=options["lr"], initial_lr=options["initial_lr"])
         return all(results)

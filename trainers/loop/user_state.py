@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_any, tree_map
 
+from gosgd.gossip.weights.optimizer_state import load_in_place
 from gosgd.utils.errors import UserError
 
 _NUMPY, _COUNTER, _OBJECT, _ON_DEVICE = "numpy value", "counter value", "object value", "device tensor"
@@ -128,7 +129,7 @@ def decode(state: Any) -> Any:
 
 def load_encoded(value: Any, state: Any) -> None:
     """Load the encoded `state_dict` of an object, which keeps its own inner objects and functions."""
-    value.load_state_dict(_with_inner_objects(decode(state), value.state_dict()))
+    load_in_place(value, _with_inner_objects(decode(state), value.state_dict()))
 
 
 def _with_inner_objects(saved: Any, current: Any) -> Any:

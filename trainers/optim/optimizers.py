@@ -17,6 +17,7 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.user_components import import_callable, signature
+from gosgd.gossip.weights.optimizer_state import keep_addresses
 from gosgd.gossip.weights.sharded_replicas import is_sharded, shard_like
 from gosgd.trainers.optim.fine_tuning_rate import LearningRateOption, fine_tuning_rate
 from gosgd.trainers.optim.learning_rate_schedule import AnySchedule, ConstantConfig
@@ -374,7 +375,7 @@ def restore(
     saved_options: list[dict[str, Any]],
     current_options: list[dict[str, Any]],
 ) -> bool:
-    """Restore a saved state, but keep options that the user has changed in the configuration.
+    """Restore a saved state in place, but keep options that the user has changed in the configuration.
 
     Options that the optimizer itself changed during training, for example a step count, are restored.
 
@@ -388,11 +389,12 @@ def restore(
     """
     if _param_group_layout(saved_state) != _param_group_layout(optimizer.state_dict()):
         return False
-    optimizer.load_state_dict(_copy_state(optimizer, saved_state))
-    for group, old, new in zip(optimizer.param_groups, saved_options, current_options, strict=True):
-        overrides = {name: value for name, value in new.items() if name not in old or old[name] != value}
-        group.update(overrides)
-        if "lr" in overrides:
-            group["initial_lr"] = overrides["lr"]  # the schedule computes `lr` from `initial_lr`
+    with keep_addresses(optimizer):
+        optimizer.load_state_dict(_copy_state(optimizer, saved_state))
+        for group, old, new in zip(optimizer.param_groups, saved_options, current_options, strict=True):
+            overrides = {name: value for name, value in new.items() if name not in old or old[name] != value}
+            group.update(overrides)
+            if "lr" in overrides:
+                group["initial_lr"] = overrides["lr"]  # the schedule computes `lr` from `initial_lr`
     init_momentum_buffers(optimizer)
     return True

@@ -8,6 +8,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.optimizer_state import load_in_place
 from gosgd.gossip.weights.tensor_pieces import iter_chunks
 from gosgd.utils.errors import UserError
 
@@ -121,4 +122,4 @@ class TrainingState:
         for obj, obj_state in zip(
             [*self._optimizers, *self.objects], state["optimizers"] + state["objects"], strict=True
         ):
-            obj.load_state_dict(obj_state)
+            load_in_place(obj, obj_state)

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from enum import Enum, auto
 from weakref import WeakSet
 
-import torch
-from torch.optim import SGD, Optimizer
+from torch.optim import Optimizer
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.divergence import Divergence, DivergenceMonitor
+from gosgd.gossip.weights.optimizer_state import reset_state
 from gosgd.utils.atomic_files import write_atomically
 
 _log = logging.getLogger("gosgd")
@@ -119,16 +119,3 @@ class Recovery:
                 lambda path: path.write_text(text, "utf-8"),
             )
         return DivergedError(text)
-
-
-def reset_state(optimizer: Optimizer) -> None:
-    """Reset an optimizer to its initial state and clear its gradients."""
-    optimizer.zero_grad()
-    if not isinstance(optimizer, SGD):
-        optimizer.state.clear()
-        return
-    # Zero the momentum in place: fused SGD leaves new buffers uninitialized if GradScaler skips the next step.
-    with torch.no_grad():
-        for state in optimizer.state.values():
-            if state.get("momentum_buffer") is not None:
-                state["momentum_buffer"].zero_()

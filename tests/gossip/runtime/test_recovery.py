@@ -52,7 +52,7 @@ class Unstable(Worker):
         return [record.getMessage() for record in self.records.buffer]
 
     def optimizer_is_new(self):
-        return not self.optimizer.state
+        return not any(value.any() for state in self.optimizer.state.values() for value in state.values())
 
 
 def started(team, method, workers, options):
