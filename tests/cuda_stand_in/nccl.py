@@ -1,11 +1,12 @@
-"""Emulates ProcessGroupNCCL over gloo: it connects lazily, runs operations in order, and hangs if a peer dies."""
+"""Emulates the `ProcessGroupNCCL` of torch 2.16: its GPU, when it connects, its argument checks, and its failures.
+
+Unlike the class that had this name up to torch 2.14, it is bound to one GPU and connects when it is constructed.
+"""
 
 import atexit
 import ctypes
 import os
-import queue
-import threading
-import time
+import sys
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -13,210 +14,194 @@ import _cuda_stand_in as native
 import torch
 from torch._C import _distributed_c10d as c10d
 
+from cuda_stand_in.nccl_communicator import Communicator, tensors_in
+
 native.define_process_group()
 
 _TIMEOUT = timedelta(minutes=10)
-_CONNECT_TIMEOUT = timedelta(seconds=60)
-_POLL_S = 0.0005
-_MOST_GPUS = 8
 _UNSUPPORTED_DTYPES = (torch.int16, torch.uint16, torch.uint32, torch.uint64)
-_IN_PLACE = ("broadcast", "allreduce", "allreduce_coalesced", "reduce", "recv")
-_CAN_BE_POLLED = ("allreduce", "broadcast", "allgather")
-"""Operations that gloo completes in the background. It completes all others only inside `wait`."""
-_ABORTED = "NCCL communicator was aborted after a previous error"
+_MEMORY_FORMATS = (torch.contiguous_format, torch.channels_last, torch.channels_last_3d)
+_MODES_THAT_KILL = ("1", "3")
+"""Values of TORCH_NCCL_ASYNC_ERROR_HANDLING with which a timeout ends the process. 3 is the default."""
 
 
 class ProcessGroupNCCL(native.NcclBackend):
-    class Options:
+    class Options(c10d.Backend.Options):
         def __init__(self, is_high_priority_stream=False):
+            super().__init__("nccl", _TIMEOUT)
             self.is_high_priority_stream = is_high_priority_stream
             self.config = SimpleNamespace(blocking=1, cga_cluster_size=0, min_ctas=0, max_ctas=0)
-            self._timeout = _TIMEOUT
+            self.lazy_init = False
+            self.encryption_psk = None
 
-    def __init__(self, store, rank, size, options=None):
-        super().__init__(rank, size)
-        if not torch.cuda.is_available():
-            raise ValueError("ProcessGroupNCCL is only supported with GPUs, no GPUs found!")
+    def __init__(self, store, rank, size, options, device_id=None):
+        super().__init__(rank, size, options)
         # Keep the Python object alive; torch only references its C++ part.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
-        self._store = store
-        self._options = options or self.Options()
-        self._blocks_host = os.environ.get("TORCH_NCCL_BLOCKING_WAIT") == "1"
+        self._store, self._options = store, options
+        self._is_blocking = os.environ.get("TORCH_NCCL_BLOCKING_WAIT") == "1"
+        self._kills = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3") in _MODES_THAT_KILL
         self._communicator = None
-        self._aborted = threading.Event()
+        self._is_shut_down = False
+        self._splits = 0
+        self._batch = self._last_work = None
+        self.bound_device_id = device_id
 
     @property
     def options(self):
         return self._options
 
-    def _set_default_timeout(self, timeout):
-        self._options._timeout = timeout
+    # ---- connection
+
+    def _bind(self, device):
+        """Return the GPU to bind. Without one, a group that is not connected yet guesses it from its global rank."""
+        if device is None and self._communicator is not None:
+            device = self._communicator.device
+        if device is None:
+            global_ranks = self._options.global_ranks_in_group or range(self.size())
+            device = torch.device("cuda", global_ranks[self.rank()] % torch.cuda.device_count())
+        if self._communicator is not None or not self._options.lazy_init:
+            self._connect(device)
+        return device
+
+    def _connect(self, device):
+        if self._communicator is None:
+            self._communicator = Communicator(self._store, self.rank(), self.size(), device, self._on_deadline)
+            atexit.register(self._abort)
+        if device != (bound := self._communicator.device):
+            raise RuntimeError(f"ProcessGroupNCCL is bound to device {bound} but an operation was issued on {device}")
+
+    def _is_initialized(self):
+        return self._communicator is not None
+
+    def split(self, store, ranks, options):
+        """Create a subgroup, or return None on other ranks. All ranks of this group must call this together."""
+        self._check_state()
+        self._splits += 1
+        self._store.set(f"split/{self._splits}/{self.rank()}", "")
+        self._store.wait([f"split/{self._splits}/{rank}" for rank in range(self.size())], options._timeout)
+        if self.rank() not in ranks:
+            return None
+        own_store = c10d.PrefixStore(f"color/{min(ranks)}", store)
+        return ProcessGroupNCCL(own_store, ranks.index(self.rank()), len(ranks), options, self.bound_device_id)
+
+    def perform_nocolor_split(self, device):
+        self._connect(device)
+        self.split(self._store, [], self._options)
+
+    # ---- operations
 
     def _begin(self, name, options, *arguments):
         """Launch a collective operation, whose output tensors are in `arguments[0]`."""
+        self._check_state()
+        is_async = options.asyncOp
+        timeout = options.timeout if options.timeout > timedelta() else self._options._timeout
         if is_barrier := name == "barrier":
-            name, options, arguments = "allreduce", c10d.AllreduceOptions(), ([self._tensor_for_barrier(options)],)
-        tensors = _tensors_in(arguments)
-        self._check(name, options, tensors)
-        if self._communicator is None:
-            self._communicator = _Communicator(self, tensors[0].device)
-        communicator, is_async = self._communicator, getattr(options, "asyncOp", True)
-        written = [] if name == "send" else _tensors_in(arguments[0])
-        stream = communicator.stream if is_async else torch.accelerator.current_stream(communicator.device)
-        work = native.NcclWork(tensors, written, stream, is_barrier or (self._blocks_host and is_async))
-        native.log_event("nccl", communicator.device.index, f"{name} {sum(one.nbytes for one in written)}")
-        communicator.launch(work, name, options, _on_host(arguments))
-        if is_async:
-            return work
-        work.wait()
-        return None  # torch also returns no work object for an operation on the current stream
+            name, options = "allreduce", c10d.AllreduceOptions()
+            arguments = ([torch.zeros(1, device=self.bound_device_id)],)
+        self._check_collective(name, options, arguments)
+        read, written = tensors_in(arguments), tensors_in(arguments[0])
+        work = self._launch(name, (*arguments, options), read, written, timeout, is_async, is_barrier and not is_async)
+        if self._batch is not None:
+            self._last_work = work
+        return work
 
-    def _end(self, aborts):
-        if aborts:
-            self._aborted.set()
+    def _transfer(self, name, tensors, peer):
+        transfer = (name, tensors[0], peer)
+        if self._batch is None:
+            return self._launch_transfers([transfer])
+        self._batch.append(transfer)
+        return None
+
+    def _start_batch(self):
+        if self._batch is not None:
+            raise RuntimeError("startCoalescing called while a batch is already active")
+        self._batch = []
+
+    def _end_batch(self):
+        """Launch the collected sends and receives as one kernel, and return a single work for the whole batch."""
+        transfers, work, self._batch, self._last_work = self._batch, self._last_work, None, None
+        return self._launch_transfers(transfers) if transfers else work
+
+    def _launch_transfers(self, transfers):
+        self._check_state()
+        read = tensors_in(transfers)
+        self._check_tensors(read)
+        written = [tensor for name, tensor, _ in transfers if name == "recv"]
+        return self._launch("transfers", transfers, read, written, self._options._timeout)
+
+    def _launch(self, name, arguments, read, written, timeout, is_async=True, syncs=False):
+        communicator = self._communicator
+        stream = communicator.stream if is_async else torch.accelerator.current_stream(communicator.device)
+        work = native.NcclWork(self, read, written, stream, self._is_blocking, syncs)
+        native.log_event("nccl", communicator.device.index, f"{name} {sum(one.nbytes for one in written)}")
+        communicator.launch(work, name, arguments, timeout)
+        if not is_async:
+            work.wait_for_values()
+        return work
+
+    # ---- checks
+
+    def _check_state(self):
+        self._connect(self.bound_device_id)
+        if self._is_shut_down:
+            raise RuntimeError("ProcessGroupNCCL not initialized")
+        if self.get_error() == c10d.ErrorType.TIMEOUT:
+            self._kill_if_configured()
+            raise RuntimeError("NCCL operation timed out")
+        if self.get_error() != c10d.ErrorType.SUCCESS:
+            raise RuntimeError("NCCL communicator was aborted after a previous error")
+
+    def _check_collective(self, name, options, arguments):
+        tensors = tensors_in(arguments)
+        if name in ("broadcast", "allreduce", "reduce") and len(tensors) != 1:
+            raise RuntimeError("Only single tensor supported")
+        # torch copies into the outputs of an all-gather, so they can have any layout.
+        self._check_tensors(tensors_in(arguments[1]) if name == "allgather" else tensors)
+        if name != "allreduce_coalesced" and len({tensor.dtype for tensor in tensors}) > 1:
+            raise TypeError("Tensors must have identical type")
+        reduction = options.reduceOp.op.name if hasattr(options, "reduceOp") else None
+        if reduction in ("BAND", "BOR", "BXOR"):
+            raise ValueError(f"Cannot use ReduceOp.{reduction} with NCCL")
+        if reduction == "AVG" and tensors[0].dtype == torch.bool:
+            raise TypeError("Cannot use ReduceOp.AVG with boolean inputs")
+
+    def _check_tensors(self, tensors):
+        for tensor in tensors:
+            if not any(tensor.is_contiguous(memory_format=one) for one in _MEMORY_FORMATS):
+                raise ValueError("Tensors must be contiguous")
+            if tensor.device != self.bound_device_id:
+                raise RuntimeError(f"Expected tensor on {self.bound_device_id} but found tensor on {tensor.device}")
+            if tensor.dtype in _UNSUPPORTED_DTYPES:
+                raise RuntimeError("Unsupported tensor data type for NCCL")
+
+    # ---- failures
+
+    def _on_deadline(self):
+        """Handle an operation that has exceeded its timeout. With blocking wait, torch has no watchdog."""
+        if not self._is_blocking:
+            self._kill_if_configured()
+        self._time_out()
+
+    def _time_out(self):
+        self._set_error(c10d.ErrorType.TIMEOUT)
+        self._communicator.stop_kernels()
+
+    def _kill_if_configured(self):
+        if self._kills:
+            print(f"Aborting process on rank {self.rank()} due to timeout", file=sys.stderr, flush=True)
+            os.abort()
+
+    def _abort(self):
+        self._set_error(c10d.ErrorType.COMM_ERROR)
         if self._communicator is not None:
+            self._communicator.stop_kernels()
             self._communicator.end()
 
-    def _tensor_for_barrier(self, options):
-        guess = self._communicator.device.index if self._communicator else self.rank() % torch.cuda.device_count()
-        return torch.zeros(1, device=torch.device("cuda", options.device_ids[0] if options.device_ids else guess))
-
-    def _check(self, name, options, tensors):
-        device = (self._communicator or tensors[0]).device
-        for tensor in tensors:
-            if not tensor.is_cuda or tensor.is_sparse:
-                raise ValueError("Tensors must be CUDA and dense")
-            if tensor.dtype in _UNSUPPORTED_DTYPES:
-                raise TypeError(f"Input tensor data type is not supported for NCCL process group: {tensor.dtype}")
-            if name in _IN_PLACE and not torch.ops.aten.is_non_overlapping_and_dense(tensor):
-                raise ValueError("Tensors must be contiguous")
-            if tensor.device != device:
-                raise ValueError(f"Tensor found on device {tensor.device} but backend constrained to {device}")
-        if name in ("broadcast", "allreduce", "reduce") and len(tensors) != 1:
-            raise RuntimeError("Expecting one tensor only but got multiple")
-        if hasattr(options, "reduceOp") and options.reduceOp.op.name in ("BAND", "BOR", "BXOR"):
-            raise ValueError(f"Cannot use ReduceOp.{options.reduceOp.op.name} with NCCL")
-        if self._aborted.is_set():
-            raise RuntimeError(_ABORTED)  # as in torch 2.16; older versions raise the subclass DistBackendError
+    def _shut_down(self):
+        if self._communicator is not None:
+            self._is_shut_down = True
+            self._communicator.end()
 
 
-class _Communicator:
-    """An emulated NCCL communicator: one rank's connection, with a thread that runs its operations."""
-
-    def __init__(self, backend, device):
-        self.device, self.stream = device, torch.Stream(device)
-        self._options, self._aborted, self._size = backend._options, backend._aborted, backend.size()
-        self._gloo = self._connect(backend._store, backend.rank())
-        self._bytes = int(os.environ.get("STANDIN_NCCL_MIB", "0")) << 20
-        if not native.take_outside_memory(device.index, self._bytes):
-            raise _error("unhandled cuda error", "Cuda failure 2 'out of memory'")
-        native.log_event("communicator", device.index, f"{self._size} ranks")
-        self._operations = queue.SimpleQueue()
-        self._lock = threading.Lock()
-        self._thread = threading.Thread(target=self._serve, name="stand-in-nccl", daemon=True)
-        self._thread.start()
-        self._has_ended = False
-        atexit.register(backend._end, aborts=True)
-
-    def _connect(self, store, rank):
-        gpu = native.gpu_of(self.device.index)
-        users = torch.zeros(_MOST_GPUS, device="cpu")
-        users[gpu] = 1
-        try:
-            gloo = c10d.ProcessGroupGloo(store, rank, self._size, _CONNECT_TIMEOUT)
-            gloo._set_default_timeout(self._options._timeout)
-            gloo.allreduce([users]).wait()
-        except RuntimeError as error:
-            raise _error("remote process exited or there was a network error", error) from None
-        if users.max() > 1:
-            raise _error("invalid usage", "Duplicate GPU detected")
-        if os.environ.get("STANDIN_NCCL_FAILS_ON") == str(gpu):
-            raise _error("unhandled system error", "Error while creating shared memory segment /dev/shm/nccl-stand-in")
-        group = c10d.ProcessGroup(store, rank, self._size)
-        group._register_backend(torch.device("cpu"), c10d.ProcessGroup.BackendType.GLOO, gloo)
-        return group
-
-    def launch(self, work, name, options, views):
-        with self._lock:
-            if self._has_ended:  # another thread has aborted the communicator in the meantime
-                work.finish_with(_ABORTED)
-            else:
-                self._operations.put((work, name, options, views))
-        # A future's callback runs in this communicator's thread. It may launch an operation and wait for it, as
-        # PowerSGD's callback does, so run that operation now to avoid a deadlock.
-        if threading.current_thread() is self._thread and not self._has_ended:
-            self._serve(until=work)
-
-    def end(self):
-        """Shut down the communicator, and wait until its pending operations have finished."""
-        with self._lock:
-            if not self._has_ended:
-                self._has_ended = True
-                self._operations.put(None)
-                native.return_outside_memory(self.device.index, self._bytes)
-        self._thread.join()
-
-    def _serve(self, until=None):
-        while operation := self._operations.get():
-            with torch.inference_mode():  # real kernels can write to inference tensors too
-                work, error = operation[0], self._run(*operation)
-            del operation  # drop the references, so the caller can free the tensors once the work finishes
-            work.finish_with(error)
-            if work is until:
-                return
-            del work
-        self._operations.put(None)  # put the shutdown marker back, in case this is a nested call of `_serve`
-
-    def _run(self, work, name, options, views):
-        """Run an operation on copies of its tensors. Return the error message, or an empty string on success."""
-        has_results = name != "send" and (name != "reduce" or options.rootRank == self._gloo.rank())
-        results = _tensors_in(views[0]) if has_results else []
-        if self._aborted.wait(max(0, work.begins_at - time.monotonic())):
-            return _spoil(results)
-        if name in ("_allgather_base", "_reduce_scatter_base"):
-            views = [view.view(-1) for view in views]
-        copies = torch.utils._pytree.tree_map_only(torch.Tensor, torch.clone, views)
-        is_integer_mean = (
-            name == "allreduce" and options.reduceOp.op.name == "AVG" and not results[0].is_floating_point()
-        )
-        try:  # gloo cannot average integers, so sum them here and divide below
-            running = getattr(self._gloo, name)(*copies, c10d.AllreduceOptions() if is_integer_mean else options)
-        except Exception as error:
-            return f"the stand-in for CUDA cannot run {name}: {error}"
-        while name in _CAN_BE_POLLED and not running.is_completed():
-            if self._aborted.wait(_POLL_S):
-                return _spoil(results)
-        try:
-            running.wait()
-        except RuntimeError as error:  # a real NCCL kernel does not notice a dead peer, so emulate the hang
-            native.log_event("hang", self.device.index, str(error).partition("\n")[0])
-            self._aborted.wait(self._options._timeout.total_seconds())
-            return _spoil(results)
-        for result, copy in zip(results, _tensors_in(copies[0]), strict=False):
-            result.copy_((copy // self._size if is_integer_mean else copy).view_as(result))
-        return ""
-
-
-def _spoil(results):
-    """Fill the outputs with garbage, as an aborted kernel may do, and return the error message."""
-    for result in results:
-        result.fill_(float("nan") if result.is_floating_point() else 1)
-    return _ABORTED
-
-
-def _error(kind, cause):
-    """Return an exception formatted like NCCL's, with the cause in the last line."""
-    hint = "(run with NCCL_DEBUG=INFO for details)"
-    return torch.distributed.DistBackendError(f"NCCL error: {kind} {hint}\nLast error:\n{cause}")
-
-
-def _tensors_in(value):
-    return [leaf for leaf in torch.utils._pytree.tree_leaves(value) if isinstance(leaf, torch.Tensor)]
-
-
-def _on_host(value):
-    return torch.utils._pytree.tree_map_only(torch.Tensor, native.host_view, value)
-
-
-c10d.ProcessGroupNCCL = ProcessGroupNCCL
-c10d._DEFAULT_PG_NCCL_TIMEOUT = _TIMEOUT
+c10d.ProcessGroupNCCL = c10d.ProcessGroupNCCL2 = ProcessGroupNCCL

@@ -9,13 +9,12 @@ from cuda_stand_in import batch_norm_kernels
 
 
 def install(torch):
-    torch._C._has_cuda, torch.version.cuda = True, "12.8"
+    torch._C._has_cuda = True
     torch.cuda._get_device_properties = _properties
     torch.cuda._device_count_nvml = lambda: len(native.listed_gpus())
     torch.cuda.current_blas_handle = lambda: 0
     batch_norm_kernels.register()
     _patch_storages(torch)
-    _patch_batches(torch.distributed)
 
 
 def _properties(index):
@@ -56,21 +55,3 @@ def _patch_storages(torch):
         return torch.empty(arguments or 0, dtype=torch.uint8, **options).untyped_storage()
 
     torch.UntypedStorage.resize_, torch.UntypedStorage.__new__ = resize_storage, new_storage
-
-
-def _patch_batches(dist):
-    """Sort the operations of `batch_isend_irecv` into an order that is the same on all ranks.
-
-    NCCL runs them concurrently, but the emulator runs them one by one, so different orders would deadlock.
-    """
-    run = dist.batch_isend_irecv
-
-    def sender_and_receiver(operation):
-        return (dist.get_rank(), operation.peer) if operation.op is dist.isend else (operation.peer, dist.get_rank())
-
-    def batch_isend_irecv(p2p_op_list):
-        if all(operation.tensor.is_cuda for operation in p2p_op_list):
-            p2p_op_list = sorted(p2p_op_list, key=sender_and_receiver)
-        return run(p2p_op_list)
-
-    dist.batch_isend_irecv = batch_isend_irecv

@@ -50,3 +50,8 @@ def test_freed_memory_stays_reserved_until_empty_cache():
     assert torch.cuda.memory_reserved() >= before + (1 << 26)
     torch.cuda.empty_cache()
     assert torch.cuda.memory_reserved() == before
+
+
+@pytest.mark.gpu(devices=3)
+def test_nccl_group_splits_batches_checks_arguments_and_aborts(job):
+    assert job.under_torchrun("nccl_group.py", ranks=3).output.count("checked") == 3

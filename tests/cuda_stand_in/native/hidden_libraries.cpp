@@ -2,6 +2,7 @@
 // This file defines what torch uses from them while it is imported. The Makefile makes all else `not_emulated`.
 #include <stdexcept>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
+#include <torch/csrc/distributed/c10d/symm_mem/nvshmem_extension.hpp>
 
 extern "C" void not_emulated() { throw std::runtime_error("the CUDA emulator lacks this function of torch"); }
 
@@ -11,15 +12,17 @@ void*& get_gil_checker() {
   return checker;
 }
 
-// The binding of this class has options as a default argument. nccl.py replaces the binding.
-struct ProcessGroupNCCL {
-  struct Options : Backend::Options {
-    explicit Options(bool is_high_priority_stream);
-  };
-  virtual void anchor();
+// The bindings of the NCCL process groups have options as a default argument. nccl.py replaces the bindings.
+struct NCCLOptions : Backend::Options {
+  explicit NCCLOptions(bool is_high_priority_stream);
 };
-ProcessGroupNCCL::Options::Options(bool) : Backend::Options("nccl") {}
-void ProcessGroupNCCL::anchor() {}
+NCCLOptions::NCCLOptions(bool) : Backend::Options("nccl") {}
+
+// No group uses NVSHMEM, but the import reads its constants, and `destroy_process_group` releases its teams.
+namespace nvshmem_extension {
+ShmemOps shmem_ops() { return {}; }
+void release_nvshmem_team_pool(const std::string&) {}
+}  // namespace nvshmem_extension
 }  // namespace c10d
 
 // pybind11 reads the type information of these classes, which the compiler emits beside a virtual function.
@@ -30,5 +33,7 @@ void ProcessGroupNCCL::anchor() {}
   };                                  \
   void name::anchor() {}              \
   }
+TYPE_INFORMATION(c10d::nccl2, ProcessGroupNCCL)
+TYPE_INFORMATION(c10d::symmetric_memory, NCCLSymmetricMemory)
 TYPE_INFORMATION(torch::cuda::CUDAPluggableAllocator, CUDAPluggableAllocator)
 TYPE_INFORMATION(torch::inductor, AOTIModelContainerRunnerCuda)

@@ -88,7 +88,7 @@ struct DeviceGuard final : c10::impl::DeviceGuardImplInterface {
     TORCH_CHECK(device == -1 || device == stream.device_index(), "Event device index does not match the stream's");
     use_context(stream.device_index());
     if (!*event) *event = new Event;
-    *static_cast<Event*>(*event) = {end_of(stream), stream.device_index(), flag == c10::EventFlag::BACKEND_DEFAULT};
+    *static_cast<Event*>(*event) = {end_of(stream), stream.device_index(), flag & c10::EventFlag::TIMING};
   }
 
   void block(void* event, const Stream& stream) const override {
