@@ -44,8 +44,8 @@ def keep_addresses(optimizer: Optimizer) -> Iterator[None]:
     for parameter, old in old_states.items():
         if not isinstance(parameter, Tensor):  # some optimizers keep their own entries beside those of the parameters
             continue
-        if new := optimizer.state.get(parameter):
-            _move_back(old, new, written)
+        if loaded := optimizer.state.get(parameter):
+            _move_back(old, loaded, written)
         else:
             not_loaded[parameter] = old
     _restart(optimizer, not_loaded)
