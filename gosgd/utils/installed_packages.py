@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 from packaging.version import Version
 
 NEWEST_TESTED_TORCH = "2.16"
-"""The newest release in constraints.txt. Its patch releases count as tested."""
+"""The release in constraints.txt. Its patch releases count as tested."""
 
 
 def installed_version(package: str) -> str | None:

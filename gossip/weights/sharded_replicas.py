@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -155,7 +155,7 @@ def create_subgroups(
         if high_priority and "nccl" in (backend or dist.get_backend_config()):
             options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
             options._timeout = timeout  # torch warns if the two timeouts differ
-        groups.append(dist.new_group(group_ranks, timeout, backend, options))
+        groups.append(cast(dist.ProcessGroup, dist.new_group(group_ranks, timeout, backend, options)))
     return next(group for group, group_ranks in zip(groups, ranks, strict=True) if dist.get_rank() in group_ranks)
 
 

@@ -12,8 +12,8 @@ from gosgd.utils.installed_packages import NEWEST_TESTED_TORCH, untested_torch_n
 
 
 def test_the_newest_tested_torch_is_that_of_the_constraints_and_there_is_no_cap():
-    pins = re.findall(r"^torch==([\d.]+)", (ROOT / "constraints.txt").read_text(), re.M)
-    assert max(map(Version, pins)).release[:2] == Version(NEWEST_TESTED_TORCH).release
+    [pin] = re.findall(r"^torch==([\d.]+)", (ROOT / "constraints.txt").read_text(), re.M)
+    assert Version(pin).release[:2] == Version(NEWEST_TESTED_TORCH).release
     assert re.search(r'"torch>=[\d.]+",', (ROOT / "pyproject.toml").read_text())
 
 

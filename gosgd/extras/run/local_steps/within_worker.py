@@ -4,6 +4,7 @@ import contextlib
 import logging
 import zlib
 from collections.abc import Iterator
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -53,7 +54,7 @@ def group_of_worker(process: ScriptProcess, module: nn.Module) -> dist.ProcessGr
     members = list(range(rank - group.index, rank - group.index + group.size))
     replaces_groups, process.collectives.replaces_groups = process.collectives.replaces_groups, False
     try:
-        own: dist.ProcessGroup = dist.new_group(members, INTRA_WORKER_TIMEOUT, backend, device_id=gpu)
+        own = cast(dist.ProcessGroup, dist.new_group(members, INTRA_WORKER_TIMEOUT, backend, device_id=gpu))
     finally:
         process.collectives.replaces_groups = replaces_groups
     group.process_group = own

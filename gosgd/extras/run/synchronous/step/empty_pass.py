@@ -14,7 +14,7 @@ def make_empty_pass(models: Iterable[DDPModel]) -> None:
     due = [(model, model.summed_parameters()) for model in models]
     if parameters := [one for _, model_parameters in due for one in model_parameters]:
         with torch.enable_grad():
-            root = _NoGradient.apply(*parameters)  # type: ignore[no-untyped-call]
+            root = _NoGradient.apply(*parameters)
         for model, model_parameters in due:
             if model_parameters:
                 model.prepare_all_reduce([root])

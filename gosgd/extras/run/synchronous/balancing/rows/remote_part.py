@@ -84,7 +84,7 @@ class RemotePart:
         self.is_announced = False
         self._token: Tensor | None = None
         if self._differentiable:
-            self._token = _InputGradients.apply(weakref.ref(self), *self._differentiable)  # type: ignore[no-untyped-call]
+            self._token = _InputGradients.apply(weakref.ref(self), *self._differentiable)
         if helper is not None and helper.link is not None:
             weakref.finalize(self, helper.link.released.append, self.number)
 
@@ -109,7 +109,7 @@ class RemotePart:
         token = self._token if self._token is not None else torch.zeros((), device="cpu", requires_grad=True)
         self._token = None
         tensors = [one for one in leaves if isinstance(one, Tensor)]
-        attached = iter(_Outputs.apply(self, tensors, token, *self._differentiable, *self._parameters))  # type: ignore[no-untyped-call]
+        attached = iter(_Outputs.apply(self, tensors, token, *self._differentiable, *self._parameters))
         return [next(attached) if isinstance(one, Tensor) else one for one in leaves]
 
     def fetcher(self, index: int) -> Callable[[], Tensor]:
