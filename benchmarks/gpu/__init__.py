@@ -1,1 +1,1 @@
-"""What do gossip, the trainer and the regularizers cost on a GPU? `python -m benchmarks.gpu` measures it."""
+"""Does gosgd work on this GPU machine, and what does it cost there? `python -m benchmarks.gpu` checks both."""

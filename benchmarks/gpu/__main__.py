@@ -1,110 +1,131 @@
-"""Cost of gossip, of the trainer and of the regularizers on a GPU that several workers share; see docs/guide/gpus.md.
+"""Checks a GPU machine in eight minutes, without downloads; see docs/reference/gpus.md.
 
-Parts: `memory` (copy, rounding and merge relative to the memory bandwidth), `exchange` (step time with gossip and DDP
-relative to no exchange), `trainer` (throughput compared with a hand-written loop), `regularizers` (step time relative
-to none), `optimizers` (step time of a GPT with Muon relative to AdamW), `balanced` (`balanced_sync` on all GPUs: step
-time relative to `fully_sync`, and the weights after a kill compared with those of one process).
+These parts pass or fail, and run side by side:
+  jobs          the README's commands, the methods, the regularizers, killed workers, and a GPT with `modulo`
+  tests         all GPU tests that the machine allows; those of NCCL need two or three GPUs
+
+These parts compile meanwhile, and are then timed one after another on the first GPU, with random data:
+  messages      writing and merging a message of GPT-2, beside torchft's FP8 kernels if torchft is installed
+  steps         a step of the recipe `gpt2`, beside a tuned plain loop, and with three `modulo` messages
+  regularizers  a step of a wide ResNet with SHADE, REVE and VCL, beside one without
+
+The exit code is 1 if a row has failed or has not finished. A missed target does not change it.
 """
 
-import subprocess
-from typing import Any
+import argparse
+import os
+import tempfile
+import time
+from contextlib import ExitStack, closing
+from itertools import chain, zip_longest
+from pathlib import Path
 
 import torch
 
 from benchmarks.common import command_line, report
-from benchmarks.common.training_loops import NETWORKS
-from benchmarks.gpu import balanced as gpu_balanced
-from benchmarks.gpu import exchange as gpu_exchange
-from benchmarks.gpu import memory as gpu_memory
-from benchmarks.gpu import steps as gpu_steps
+from benchmarks.gpu import jobs, machine, marked_tests, messages, steps
+from benchmarks.gpu.commands import Command, run_side_by_side
+from benchmarks.gpu.results import HEADER, PROBLEMS, Results, notes, summary
+from benchmarks.gpu.timing import Measurement, Setup
+from gosgd.utils.usable_processors import usable_processors
 
-PARTS = ("memory", "exchange", "trainer", "regularizers", "optimizers", "balanced")
-PUBLISHED = (
-    "For scale, as published: 94.01 % on CIFAR-10 in 2.59 s on one A100 (airbench94_muon.py,"
-    " github.com/KellerJordan/cifar10-airbench), 2.095 s reported since (github.com/hiverge/cifar10-speedrun)."
-)
+TIMED_PARTS = {"messages": (messages.PART, 35), "steps": (steps.GPT2, 60), "regularizers": (steps.REGULARIZERS, 30)}
+"""Each with its time limit in seconds."""
+PARTS = ("jobs", "tests", *TIMED_PARTS)
 
 
-def devices(device: torch.device) -> dict[str, Any]:
-    """Description of the GPU and its driver."""
-    if device.type != "cuda":
-        return {"device": device.type}
-    asked = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
-    try:
-        driver = subprocess.run(asked, capture_output=True, text=True, timeout=30, check=True).stdout.split()[0]
-    except OSError, subprocess.SubprocessError, IndexError:
-        driver = "unknown"
-    about = torch.cuda.get_device_properties(device)
+def _commands(given: argparse.Namespace, scratch: Path, gpus: int) -> dict[str, list[Command]]:
+    commands = {}
+    if "jobs" in given.parts:
+        commands["jobs"] = jobs.commands(scratch, given.device, gpus, given.quick)
+    if "tests" in given.parts:
+        commands["tests"] = [marked_tests.command(path, scratch) for path in marked_tests.files()]
     return {
-        "device": about.name,
-        "devices": torch.cuda.device_count(),
-        "memory_gb": round(about.total_memory / 1e9, 1),
-        "driver": driver,
-        "cuda": torch.version.cuda,
-        "cudnn": torch.backends.cudnn.version(),  # type: ignore[no-untyped-call, unused-ignore]
+        part: [one for one in found if not given.only or any(word in one.name for word in given.only)]
+        for part, found in commands.items()
     }
 
 
+def check(given: argparse.Namespace, gpus: int, logs: Path, results: Results) -> None:
+    """Run the chosen parts, and enter their rows into `results`."""
+    deadline = time.monotonic() + given.limit
+    timed_parts = {name: entry for name, entry in TIMED_PARTS.items() if name in given.parts}
+    with ExitStack() as stack:
+        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gpu-check-")))
+        # Killed processes leave their shared memory behind.
+        shared_memory = tempfile.TemporaryDirectory(
+            prefix="gpu-check-", dir=os.environ.get("GOSGD_SHM_DIR", "/dev/shm")
+        )
+        os.environ |= {"GOSGD_SHM_DIR": stack.enter_context(shared_memory), "OMP_NUM_THREADS": "1"}
+        commands = _commands(given, scratch, gpus)
+        for name, found in commands.items():
+            for command in found:
+                results.plan(name, command.name, group=command.group)
+        for name, (part, _) in timed_parts.items():
+            for timing in part.timings:
+                results.plan(name, timing.name, target=timing.target, unit="" if timing.baseline else "ms")
+
+        setup = Setup(torch.device("cuda:0" if gpus else "cpu"), given.quick, scratch)
+        measurements = {
+            name: stack.enter_context(closing(Measurement(name, part, setup, logs, deadline)))
+            for name, (part, _) in timed_parts.items()
+        }
+        alternating = list(filter(None, chain.from_iterable(zip_longest(*commands.values()))))
+        run_side_by_side(alternating, given.lanes, deadline, logs, results)
+        for measurement in measurements.values():
+            measurement.wait_until_prepared()
+        for name, (_, limit_s) in timed_parts.items():
+            report.progress(f"timing {name}")
+            measurements[name].measure(time.monotonic() + limit_s, results)
+            measurements[name].close()
+
+
 def main(arguments: list[str] | None = None) -> None:
-    """Run the benchmark and report its results."""
+    """Run the check and print its table."""
     parser = command_line.parser("gpu", __doc__)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    parser.add_argument("--only", nargs="+", metavar="TEXT", help="run only the jobs and test files with such a name")
     parser.add_argument(
-        "--device", choices=("cuda", "cpu"), default="cuda", help="cpu only checks that the script works"
+        "--out", type=Path, default=Path("runs/gpu-check"), metavar="DIR", help="for the logs, and for results.json"
     )
-    parser.add_argument("--models", nargs="+", choices=NETWORKS, default=["7m", "25m"], help="models of the exchange")
     parser.add_argument(
-        "--also", nargs="+", choices=gpu_exchange.OTHER_OPTIONS, default=[], help="further variants of the exchange"
+        "--limit",
+        type=command_line.above_zero,
+        default=330.0,
+        metavar="SECONDS",
+        help="time limit of the jobs, the tests and the compilations (default: 330)",
     )
-    parser.add_argument("--workers", type=command_line.COUNT, default=2, help="workers that share the device")
-    parser.add_argument("--batch", type=command_line.COUNT, default=512, help="batch size of exchange and trainer")
-    parser.add_argument("--rounds", type=command_line.COUNT, default=10)
-    parser.add_argument("--steps", type=command_line.COUNT, default=100, help="steps per round")
-    parser.add_argument("--compile", action="store_true", help="compile the models of the part trainer")
-    given, found = command_line.begin(parser, arguments, models=["200k"], batch=8, rounds=2, steps=3)
-    device = torch.device(given.device, 0) if given.device != "cpu" else torch.device("cpu")
-    if device.type == "cuda" and not torch.cuda.is_available():
+    parser.add_argument(
+        "--lanes",
+        type=command_line.COUNT,
+        default=max(1, usable_processors() * 3 // 4),
+        help="jobs and test files that run at the same time (default: three for every four CPUs)",
+    )
+    parser.add_argument("--commit", help="the commit to record, for a copy of the source without git")
+    parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu only tries out the check")
+    given, found = command_line.begin(parser, arguments)
+    if given.device == "cpu":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    elif not torch.cuda.is_available():
         parser.error("got --device cuda on a machine without a GPU that torch can use, expected one; try --device cpu")
-    found |= devices(device)
-    print(", ".join(f"{name} {value}" for name, value in devices(device).items()))
-    results: dict[str, Any] = {}
-    if "memory" in given.parts:
-        results["memory"] = gpu_memory.measure(device, given.models, given.rounds)
-        gpu_memory.show(results["memory"])
-    if "exchange" in given.parts:
-        results["exchange"] = []
-        others = [*dict.fromkeys(given.also)]
-        for model in given.models:
-            made = gpu_exchange.measure(device, model, given.workers, given.batch, given.rounds, given.steps, others)
-            results["exchange"].append(made)
-            gpu_exchange.show(made)
-    if "trainer" in given.parts:
-        models = ["cnn"] if given.quick else ["cnn", "wide_resnet"]
-        batch, rounds, steps = given.batch, given.rounds, given.steps
-        if given.quick:
-            batch, rounds, steps = 2, 1, 1  # bfloat16 is slow on many CPUs
-        results["trainer"] = gpu_steps.trainer(device, models, batch, rounds, steps, given.compile)
-        gpu_steps.show_trainer(results["trainer"])
-        print(PUBLISHED)
-    if "regularizers" in given.parts:
-        model = "200k" if given.quick else "wide_resnet"
-        results["regularizers"] = gpu_steps.regularized(device, model, min(given.batch, 128), given.rounds, given.steps)
-        gpu_steps.show_regularized(results["regularizers"])
-    if "optimizers" in given.parts:
-        results["optimizers"] = gpu_steps.optimized(device, given.quick, given.rounds, given.steps)
-        gpu_steps.show_optimized(results["optimizers"])
-    if "balanced" in given.parts:
-        results["balanced"] = []
-        workers = max(3, given.workers)  # so that the survivors still need a connection
-        if device.type == "cuda" and torch.cuda.device_count() > 1:
-            workers = torch.cuda.device_count()
-        for model in given.models:
-            if not NETWORKS[model].config.reads_tokens:
-                made = gpu_balanced.measure(device, model, workers, given.batch, given.rounds, given.steps)
-                results["balanced"].append(made)
-                gpu_balanced.show(made)
-    print()
-    report.finish(given, found, results)
+    logs = given.out.resolve() / "logs"
+    try:
+        logs.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        parser.error(f"got --out {given.out}, expected a folder that can be written to: {error.strerror}")
+    found |= machine.describe(given.device, given.commit)
+    settings = {name: getattr(given, name) for name in ("parts", "only", "limit", "lanes", "device", "quick")}
+    path = given.json or given.out / "results.json"
+    results, began = Results(path, {"machine": found, "settings": settings}), time.monotonic()
+    try:
+        check(given, len(found["gpus"]), logs, results)
+    finally:
+        print("", report.table(HEADER, summary(results.rows)), "", *notes(results.rows), sep="\n")
+        print(f"\n{time.monotonic() - began:.0f} s; the results are in {path}, and the logs in {logs}")
+    if not results.rows:
+        parser.error(f"got --only {' '.join(given.only)}, expected a part of the name of a job or a test file")
+    if any(row["status"] in PROBLEMS for row in results.rows):
+        raise SystemExit(1)
 
 
 if __name__ == "__main__":

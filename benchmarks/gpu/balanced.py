@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import gosgd
-from benchmarks.common import report
+from benchmarks.common import command_line, report
 from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import CLASSES, NETWORKS
-from benchmarks.gpu.steps import block
+from benchmarks.gpu.timing import seconds_per_call
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync, Part
 from gosgd.gossip.runtime.job import Job
@@ -94,8 +94,10 @@ class Worker:
 
         loops = {"fully_sync": lambda: ddp.step(Part(fully_sync.steps, self._own, 1.0)), "balanced_sync": divided_step}
         for step in loops.values():
-            block(step, _WARM_UP, self._device)
-        times = [{name: block(step, steps, self._device) for name, step in loops.items()} for _ in range(rounds)]
+            seconds_per_call(step, _WARM_UP, self._device)
+        times = [
+            {name: seconds_per_call(step, steps, self._device) for name, step in loops.items()} for _ in range(rounds)
+        ]
         group = exchange._membership.group
         library = "NCCL" if group is not None and group.nccl is not None else "gloo"
         exchange.close()
@@ -162,3 +164,23 @@ def show(found: dict[str, Any]) -> None:
     print(report.table(["method", "step ms", "over fully_sync"], rows))
     distance, seconds = (max(one[name] for one in found["after_kill"]) for name in ("distance", "longest_step_s"))
     print(f"with a kill: distance from one process {distance:.1e} of its movement, longest step {seconds:.3f} s")
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the benchmark and report its results."""
+    parser = command_line.parser("gpu.balanced", __doc__)
+    parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
+    parser.add_argument("--model", choices=("200k", "7m", "25m"), default="7m")
+    parser.add_argument("--batch", type=command_line.COUNT, default=512, help="batch size of each worker")
+    parser.add_argument("--rounds", type=command_line.COUNT, default=3)
+    parser.add_argument("--steps", type=command_line.COUNT, default=10, help="steps per round")
+    given, machine = command_line.begin(parser, arguments, model="200k", batch=8, rounds=2, steps=3)
+    gpus = torch.cuda.device_count() if given.device == "cuda" else 0
+    workers = gpus if gpus > 1 else 3  # three, so that the survivors still need a connection
+    found = measure(torch.device(given.device), given.model, workers, given.batch, given.rounds, given.steps)
+    show(found)
+    report.finish(given, machine, found)
+
+
+if __name__ == "__main__":
+    report.run(main)

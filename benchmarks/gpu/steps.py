@@ -1,157 +1,160 @@
-"""Step time of the trainer, the regularizers and the optimizers on a device, relative to plain loops."""
+"""Training steps on random data: GPT-2 beside a plain loop and with messages, and a wide ResNet with regularizers."""
 
-import time
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Sequence
+from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
-from benchmarks.common import report
-from benchmarks.common.report import spread
-from benchmarks.common.shared_memory import job_directories
-from benchmarks.common.training_loops import CLASSES, NETWORKS, Loop, Network
-from benchmarks.speed import regularizers
-from benchmarks.speed.trainer import PlainLoop, TrainerLoop, batches, images
-from gosgd.gossip.runtime.job import Job
-from gosgd.trainers import models
-from gosgd.trainers.local_step.train_step import maybe_compile, to_channels_last
-from gosgd.trainers.models import ModelConfig
-from gosgd.trainers.models.cnn import CnnConfig
-from gosgd.trainers.models.gpt import GptConfig
-from gosgd.trainers.models.wide_resnet import WideResNetConfig
-from gosgd.trainers.optim import optimizers
-from gosgd.trainers.optim.muon import MuonConfig
+from benchmarks.common.training_loops import CLASSES
+from benchmarks.gpu.loopback import Loopback, slow_link_exchange
+from benchmarks.gpu.timing import Setup, TimedPart, Timing, Variants
+from benchmarks.speed.trainer import images
+from gosgd.launch.jobs.load_config import read_run_config
+from gosgd.trainers import tasks
+from gosgd.trainers.config import RunConfig
+from gosgd.trainers.data.base import Data, ImageConfig
+from gosgd.trainers.data.map_style_dataset import MapStyleData
+from gosgd.trainers.data.sampling.samples import RawData
+from gosgd.trainers.data.text.token_dataset import TokensConfig
+from gosgd.trainers.local_step import regularizer_setup
+from gosgd.trainers.local_step.device_and_threads import choose_device
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
+from gosgd.trainers.models.gpt import Gpt, GptConfig
+from gosgd.trainers.run_data import load_run_data
 
-SAMPLES = 10_000
-MODELS: dict[str, ModelConfig] = {"cnn": CnnConfig(), "wide_resnet": WideResNetConfig()}
-_SHAPE = (3, 32, 32)
-
-
-def build(name: str, device: torch.device) -> nn.Module:
-    """Build a model in channels-last layout."""
-    torch.manual_seed(0)
-    return to_channels_last(models.build(MODELS[name], _SHAPE, CLASSES).to(device))
-
-
-class FastLoop(PlainLoop):
-    """Fast hand-written loop: data on the device, bfloat16, channels last, fused SGD."""
-
-    def __init__(self, name: str, device: torch.device, batch: int, compile_it: bool) -> None:
-        model = build(name, device)
-        super().__init__(model, images(32, SAMPLES), batch)
-        self.x = self.x.contiguous(memory_format=torch.channels_last)
-        self.model = maybe_compile(model, compile_it)
-
-    def loss(self) -> Tensor:
-        """Forward pass of the next batch."""
-        with torch.autocast(self.x.device.type, torch.bfloat16):
-            return super().loss()
+_MESSAGES_PER_STEP = 3
+_TOKENS = 1 << 24
+_TINY_GPT = [
+    "model={name: gpt, layers: 1, heads: 1, width: 32}",
+    *("data.vocab_size=500", "data.context=8", "data.batch_size=2", "train.compile=false"),
+]
+_REGULARIZERS = {"shade": "SHADE", "reve": "REVE", "vcl": "VCL"}
 
 
-def block(step: Callable[[], object], steps: int, device: torch.device) -> float:
-    """Mean duration of `steps` steps in seconds, including the work of the device."""
+class Trainer:
+    """The built-in trainer of a GoSGD worker without peers. It writes no files."""
 
-    def wait() -> None:
-        if device.type != "cpu":
-            torch.accelerator.synchronize(device)
+    def __init__(self, run: RunConfig, data: Data, compress: str | None = None) -> None:
+        model = build_initial_model(run, data, data.device)
+        regularizers = regularizer_setup.build(run, model, data)
+        self.exchange = slow_link_exchange(regularizer_setup.exchanged_modules(run, model, regularizers), compress)
+        self.exchange.watches_loads = False  # as for every built-in model
+        choose_device(run, self.exchange.job)
+        batches, task = worker_batches(run, data, self.exchange.me, 1), tasks.build(run.task, data)
+        self._local = LocalTrainer(run, self.exchange.wrap(model), model, batches, data.device, regularizers, task=task)
+        self.exchange.overlap(self._local.optimizer)
+        self._log_every = run.run.log_every
+        self._in_flight: Sequence[Loopback] = ()
 
-    wait()
-    began = time.perf_counter()
-    for _ in range(steps):
-        step()
-    wait()
-    return (time.perf_counter() - began) / steps
-
-
-def in_turn(
-    loops: Mapping[str, Callable[[], object]], rounds: int, steps: int, device: torch.device
-) -> dict[str, list[float]]:
-    """Measure the loops in turns; mean step times by loop and round."""
-    found: dict[str, list[float]] = {name: [] for name in loops}
-    for step in loops.values():
-        block(step, min(20, steps), device)
-    for turn in range(rounds):
-        order = list(loops)[turn % len(loops) :] + list(loops)[: turn % len(loops)]
-        for name in order:
-            found[name].append(block(loops[name], steps, device))
-    return found
-
-
-def trainer(device: torch.device, names: list[str], batch: int, rounds: int, steps: int, compile_it: bool) -> Any:
-    """Measure both loops in turns for each model."""
-    found: dict[str, Any] = {}
-    for name in names:
-        with job_directories(1, 1) as (place,):
-            stream = batches(images(32, SAMPLES), batch, device.type)
-            options = {"precision": "bf16", "channels_last": True, "compile": compile_it}
-            ours = TrainerLoop(Job(0, 1, 0, place, supervised=True), name, build(name, device), stream, **options)
-            hand = FastLoop(name, device, batch, compile_it)
-            loops = {"by hand": hand.step, "trainer": ours.step}
-            found[name] = {"batch": batch, "compiled": compile_it, **in_turn(loops, rounds, steps, device)}
-            ours.exchange.close()
-    return found
+    def step(self, messages: Sequence[Loopback] = ()) -> None:
+        """Take a step, merge the messages of the previous one, and write these."""
+        self._local.step(self.exchange.steps)
+        self.exchange.step()
+        for message in self._in_flight:
+            message.merge()
+        self._in_flight = messages
+        for message in messages:
+            message.write()
+        if self.exchange.steps % self._log_every == 0:
+            print(self._local.figures(), self.exchange.payload.monitor.stats())
 
 
-def show_trainer(found: dict[str, Any]) -> None:
-    """Print the throughput."""
-    rows = []
-    for name, lists in found.items():
-        share = spread(hand / ours for hand, ours in zip(lists["by hand"], lists["trainer"], strict=True))
-        for loop in ("by hand", "trainer"):
-            rate = spread(lists["batch"] / seconds for seconds in lists[loop])
-            rows.append(
-                [
-                    f"{name}, {loop}",
-                    spread(lists[loop]).text(3, 1e3),
-                    rate.text(0),
-                    share.text(3) if loop == "trainer" else "",
-                ]
-            )
-    first = next(iter(found.values()))
-    print(f"\nbatch {first['batch']}, bf16, channels last{', compiled' if first['compiled'] else ''}")
-    print(report.table(["loop", "step ms", "samples/s", "of by hand"], rows))
+def _recipe(name: str, setup: Setup, *overrides: str) -> RunConfig:
+    return read_run_config(name, [*overrides, f"run.device={setup.device.type}"], 1).config
 
 
-def regularized(device: torch.device, name: str, batch: int, rounds: int, steps: int) -> dict[str, Any]:
-    """Measure every regularizer on one model in turns, with the default precision of torch."""
-    case = regularizers.CASES[name]
-    loops: dict[str, Callable[[], object]] = {}
-    for variant, (network, make) in regularizers.variants(case, quick=True).items():
-        loops[variant] = regularizers.Loop(network, make, batch, device.type).step
-    return {"model": name, "batch": batch, "steps_s": in_turn(loops, rounds, steps, device)}
+def _gpt2(setup: Setup, *overrides: str) -> RunConfig:
+    return _recipe("gpt2", setup, *overrides, *(_TINY_GPT if setup.quick else []))
 
 
-def show_regularized(found: dict[str, Any]) -> None:
-    """Print the table of regularizers."""
-    _show_ratios(found, "plain")
+def _gpt2_trainer(setup: Setup, optimizer: str, compress: str | None = None) -> Trainer:
+    path = setup.scratch / f"tokens_for_{optimizer}.npy"
+    run = _gpt2(setup, f"optimizer.name={optimizer}", f"data.path={path}")
+    assert isinstance(run.data, TokensConfig) and run.data.vocab_size is not None
+    np.save(path, np.random.default_rng(0).integers(run.data.vocab_size, size=_TOKENS, dtype=np.uint16))
+    return Trainer(run, load_run_data(run, device=setup.device), compress)
 
 
-def _show_ratios(found: dict[str, Any], baseline: str) -> None:
-    plain = found["steps_s"][baseline]
-    rows = []
-    for variant, taken in found["steps_s"].items():
-        ratio = spread(mine / theirs for mine, theirs in zip(taken, plain, strict=True))
-        rows.append([variant, spread(taken).text(3, 1e3), ratio.text(3)])
-    print(f"\n{found['model']}, batch {found['batch']}")
-    print(report.table(["variant", "step ms", f"over {baseline}"], rows))
+def plain_loop(setup: Setup) -> Variants:
+    """A tuned loop: data on the GPU, a padded vocabulary, the model compiled with its loss, and fused AdamW."""
+    run = _gpt2(setup)
+    assert isinstance(run.data, TokensConfig) and run.data.vocab_size is not None and isinstance(run.model, GptConfig)
+    torch.set_float32_matmul_precision("high")
+    vocabulary, micro_batches = run.data.vocab_size, run.train.grad_accum_steps
+    model = Gpt(run.model, run.data.context, vocabulary + -vocabulary % 64).to(setup.device)
+    optimizer = torch.optim.AdamW(model.parameters(), 6e-4, fused=True)
+    data = torch.randint(vocabulary, (micro_batches, 2, run.data.batch_size, run.data.context), device=setup.device)
+
+    @torch.compile(disable=not run.train.compile)
+    def compute_loss(x: Tensor, y: Tensor) -> Tensor:
+        return functional.cross_entropy(model(x).flatten(0, 1), y.flatten())
+
+    def step() -> None:
+        for x, y in data:
+            with torch.autocast(setup.device.type, torch.bfloat16):
+                loss = compute_loss(x, y) / micro_batches
+            torch.autograd.backward(loss)
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+
+    return {"plain": step}
 
 
-def optimized(device: torch.device, quick: bool, rounds: int, steps: int) -> dict[str, Any]:
-    """Measure steps of a GPT with AdamW and with Muon in turns, with the default precision of torch."""
-    if quick:
-        network, batch = Network(GptConfig(layers=1, heads=1, width=16), (4,), "tiny GPT, 4 tokens a sample"), 1
-    else:
-        network, batch = Network(NETWORKS["gpt2"].config, (256,), "GPT-2, 256 tokens a sample"), 4
-    loops: dict[str, Callable[[], object]] = {}
-    for config in (optimizers.AdamWConfig(lr=1e-4), MuonConfig(lr=1e-4)):
-        model = network.build().to(device)
-        loop = Loop(model, network.shape, 0, batch=batch)
-        loop.optimizer = optimizers.build(config, model.parameters(), model)  # type: ignore[assignment]
-        loops[config.name] = loop.step
-    return {"model": network.described, "batch": batch, "steps_s": in_turn(loops, rounds, steps, device)}
+def with_adamw(setup: Setup) -> Variants:
+    """The recipe with the optimizer of the plain loop, so that both do the same arithmetic."""
+    return {"adamw": _gpt2_trainer(setup, "adamw").step}
 
 
-def show_optimized(found: dict[str, Any]) -> None:
-    """Print the table of optimizers."""
-    _show_ratios(found, "adamw")
+def with_messages(setup: Setup) -> Variants:
+    trainer = _gpt2_trainer(setup, "muon", "modulo")
+    variants: Variants = {"recipe": trainer.step}
+    for in_host_memory, name in enumerate(("recipe:gpu", "recipe:host")):
+        sequences = range(in_host_memory * _MESSAGES_PER_STEP, (in_host_memory + 1) * _MESSAGES_PER_STEP)
+        messages = [Loopback(trainer.exchange, bool(in_host_memory), sequence) for sequence in sequences]
+        variants[name] = partial(trainer.step, messages)
+    return variants
+
+
+def wide_resnet(regularizer: str, setup: Setup) -> Variants:
+    """The thesis's WRN-28-10 on images of CIFAR's size, in batches of 128."""
+    depth, width, batch = (10, 1, 4) if setup.quick else (28, 10, 128)
+    run = _recipe(
+        "cifar10",
+        setup,
+        f"model={{name: wide_resnet, depth: {depth}, k: {width}}}",
+        f"data.batch_size={batch}",
+        "data.augment.crop=32",
+        "optimizer={name: sgd, lr: 0.01, momentum: 0.9}",
+        "regularizers=[]" if regularizer == "none" else f"regularizers=[{{name: {regularizer}}}]",
+    )
+    assert isinstance(run.data, ImageConfig)
+    source = images(36, samples=100 * batch)
+    return {regularizer: Trainer(run, MapStyleData(RawData(source, source, CLASSES), run.data).to(setup.device)).step}
+
+
+GPT2 = TimedPart(
+    {"plain": plain_loop, "adamw": with_adamw, "recipe": with_messages},
+    [
+        Timing("GPT-2 step, plain loop with AdamW", "plain"),
+        Timing("GPT-2 step, trainer with AdamW", "adamw"),
+        Timing("GPT-2 step, trainer with Muon", "recipe"),
+        Timing("trainer / plain loop, both with AdamW", "adamw", "plain", 1.03),
+        Timing("three modulo messages in GPU memory / none", "recipe:gpu", "recipe", 1.03),
+        Timing("three modulo messages through CPU memory / none", "recipe:host", "recipe", 1.03),
+    ],
+    rounds=7,
+    calls=5,
+)
+REGULARIZERS = TimedPart(
+    {name: partial(wide_resnet, name) for name in ("none", *_REGULARIZERS)},
+    [
+        Timing("WRN-28-10 step", "none"),
+        *(Timing(f"{title} / no regularizer", name, "none", 1.10) for name, title in _REGULARIZERS.items()),
+    ],
+    rounds=7,
+    calls=10,
+)
