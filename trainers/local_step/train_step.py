@@ -108,9 +108,7 @@ class LocalTrainer(TrainingState):
         self._wrapped_model = model
         self.model = maybe_compile(model, run.train.compile)
         # Compile the language model loss too, because eager mode stores several copies of the large logits.
-        self._loss_fn = maybe_compile(
-            self.task.loss, run.train.compile is True and isinstance(self.task, LanguageModel)
-        )
+        self._loss_fn = maybe_compile(self.task.loss, isinstance(self.task, LanguageModel) and run.train.compile)
         self._precision = Precision(run.train.precision, device)
         layer_parameters = [list(module.parameters(recurse=False)) for module in bare_model.modules()]
         self._parameters_by_layer = [parameters for parameters in layer_parameters if parameters]
