@@ -165,7 +165,7 @@ class FullySync(Collective):
         if clock.simulated:
             if passes is None:
                 modules = nn.ModuleList([self._model, *self._other_modules])
-                passes = [[parameter for parameter in modules.parameters() if parameter in self.flat]]
+                passes = [list(filter(self.flat.exchanges, modules.parameters()))]
             for parameters in filter(None, passes):
                 clock.all_reduce_gradients(reversed(parameters), sent_bytes / nbytes)
         clock.all_reduce(buffers.nbytes)

@@ -86,6 +86,11 @@ def keep_storage_address(parameter: Tensor) -> None:
     _fixed_address_params[parameter] = True
 
 
+def _recurrent_weights(model: nn.Module) -> list[Tensor]:
+    """cuDNN needs these in one buffer with its own layout, and would otherwise pack them again in every call."""
+    return [weight for module in model.modules() if isinstance(module, nn.RNNBase) for weight in module.parameters()]
+
+
 class FlatParameters:
     """Moves a model's parameters and buffers into one flat vector [D], and makes the model's tensors views of it.
 
@@ -96,6 +101,7 @@ class FlatParameters:
     With mixed dtypes, the vector uses the promoted dtype. A parameter with a narrower dtype, or one passed to
     `keep_storage_address`, keeps its storage and is *mirrored*: copied into the vector after each step, and back after
     each exchange. All tensors are mirrored if a CUDA graph exists, because it may have captured their addresses.
+    So are the weights of recurrent layers on a GPU.
 
     Each tensor starts on a 64-byte boundary. The padding is zero and stays zero under averaging.
 
@@ -167,9 +173,9 @@ class FlatParameters:
         # FSDP2 with CPU offload needs pinned memory, and would otherwise copy the weights out of the flat vector.
         pin_memory = parameters[0].sharded and template.is_pinned()
         self.vector = torch.zeros(self.dimension, dtype=template.dtype, device=template.device, pin_memory=pin_memory)
-        if template.is_cuda and not any(entry.sharded for entry in entries) and has_cuda_graph():
-            for entry in entries:
-                keep_storage_address(entry.tensor)
+        if template.is_cuda and not any(entry.sharded for entry in entries):
+            for tensor in [entry.tensor for entry in entries] if has_cuda_graph() else _recurrent_weights(model):
+                keep_storage_address(tensor)
         flat_views = []
         shards: list[tuple[Tensor, Tensor]] = []
         with torch.no_grad():
@@ -274,6 +280,8 @@ class FlatParameters:
     def load_part(self, whole: Tensor) -> None:
         """Load this rank's shard of the unsharded model's flat vector into `self.vector`."""
         self._copy_part(whole, self.vector)
+        if self._mirrors:
+            self.write_back()
 
     def _copy_part(self, whole: Tensor, vector: Tensor) -> Tensor:
         for start, local_slice in self._parts:
@@ -377,7 +385,7 @@ class FlatParameters:
     def check(self) -> None:
         """Repair the views into the flat vector and any non-finite buffer values after a local step.
 
-        Reallocated tensors (after `LSTM.flatten_parameters()` or a buffer assignment) are copied back into the vector.
+        Reallocated tensors (after an assignment to `.data` or to a buffer) are copied back into the vector.
         Non-finite buffer values are reset to their last finite values, because averaging would spread them.
 
         Raises:

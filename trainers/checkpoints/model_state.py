@@ -34,7 +34,12 @@ def unexchanged_state(model: nn.Module, flat: FlatParameters) -> dict[str, Any]:
     constant_names = {
         name for name, parameter in model.named_parameters(remove_duplicate=False) if id(parameter) in constant_ids
     }
-    tensors = {name: tensor for name, tensor in tensors.items() if name not in constant_names and tensor not in flat}
+    own_objects = model.state_dict(keep_vars=True)  # only these identify a tensor of which the vector has a copy
+    tensors = {
+        name: tensor
+        for name, tensor in tensors.items()
+        if name not in constant_names and not flat.exchanges(own_objects[name])
+    }
     extra_state = {name: value for name, value in extra_state.items() if name not in constant_names}
     byte_stream = io.BytesIO()
     save_extra_state(extra_state, byte_stream)

@@ -22,16 +22,16 @@ def describe_layout(model: nn.Module, flat: FlatParameters) -> Layout:
     """With FSDP2, only the result of shard 0 is valid. That process writes the file's header."""
     layout = Layout(views={}, frozen=[])
     shard_starts = {part.tensor.data_ptr(): part.start for part in flat.whole(flat.vector).parts}
-    parameter_starts = dict(zip(map(id, flat.parameters), flat.parameter_starts, strict=True))
+    starts = {id(info.tensor): span.start for info, span in zip(flat.tensors, flat.spans, strict=True)}
     local_ids = flat.local_ids()
     for name, value in model.state_dict(keep_vars=True).items():
         if isinstance(value, Tensor) and value in flat:
             view = local_part(value)
             start = shard_starts.get(view.data_ptr(), (view.data_ptr() - flat.vector.data_ptr()) // view.itemsize)
-        elif id(value) in parameter_starts:  # the vector has a copy, because the dtypes differ
+        elif id(value) in starts:  # the vector has a copy, for example because the dtypes differ
             is_channels_last = value.is_contiguous(memory_format=torch.channels_last)
             view = value if is_channels_last else torch.empty(value.shape, device="meta")
-            start = parameter_starts[id(value)]
+            start = starts[id(value)]
         else:
             if isinstance(value, nn.Parameter) and id(value) not in local_ids:
                 layout["frozen"].append(name)
