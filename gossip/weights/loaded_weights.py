@@ -11,7 +11,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.gossip.weights.optimizer_hooks import run_eagerly
+from gosgd.gossip.weights.optimizer_hooks import outside_graphs
 from gosgd.gossip.weights.sharded_replicas import local_part
 from gosgd.gossip.weights.tensor_pieces import checksum
 from gosgd.gossip.weights.weight_jumps import JumpDetector
@@ -86,7 +86,7 @@ class LoadWatch:
                 if self._has_moved(index):
                     self._disturbed.add(index)
         if self._update_hook is None:  # the exchange may not know the optimizer
-            self._update_hook = register_optimizer_step_pre_hook(run_eagerly(lambda *_: self.observe()))
+            self._update_hook = register_optimizer_step_pre_hook(outside_graphs(lambda *_: self.observe()))
 
     def _version(self, index: int) -> int:
         return self._flat.tensors[index].whole._version

@@ -1,4 +1,4 @@
-"""Optimizer hooks that run eagerly, so that compiling `optimizer.step()` does not trace their communication code."""
+"""Optimizer hooks whose communication stays out of a compiled `optimizer.step()` and out of CUDA graphs."""
 
 from collections.abc import Callable
 from typing import Any
@@ -6,6 +6,11 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
+
+
+def is_capturing() -> bool:
+    """Return whether kernels are being recorded in a CUDA graph instead of being run."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
 
 
 def run_eagerly(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -18,9 +23,14 @@ def run_eagerly(function: Callable[..., Any]) -> Callable[..., Any]:
     return torch.compiler.disable(wrapper)  # type: ignore[no-any-return, no-untyped-call, unused-ignore]
 
 
+def outside_graphs(hook: Callable[..., Any]) -> Callable[..., Any]:
+    """Run a hook eagerly, but not during a capture: each replay would repeat what was right for only one step."""
+    return run_eagerly(lambda *args: None if is_capturing() else hook(*args))
+
+
 def register_eager_pre_hook(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
-    return optimizer.register_step_pre_hook(run_eagerly(hook))
+    return optimizer.register_step_pre_hook(outside_graphs(hook))
 
 
 def register_eager_post_hook(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
-    return optimizer.register_step_post_hook(run_eagerly(hook))
+    return optimizer.register_step_post_hook(outside_graphs(hook))

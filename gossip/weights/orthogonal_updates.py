@@ -21,7 +21,7 @@ from torch.utils.hooks import RemovableHandle
 
 from gosgd.gossip.weights.hidden_matrices import hidden_weights
 from gosgd.gossip.weights.learning_rate_scaling import StepArguments, find_closure
-from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook, run_eagerly
+from gosgd.gossip.weights.optimizer_hooks import run_eagerly
 from gosgd.gossip.weights.orthogonalization import batch_by_shape, make_orthogonal
 from gosgd.gossip.weights.sharded_replicas import is_sharded
 from gosgd.utils.errors import UserError
@@ -135,8 +135,9 @@ class _StepHooks:
         self.matrices: set[Tensor] = set()
         self._snapshots: list[_Snapshot] = []
         self._withheld_gradients: dict[Tensor, Tensor | None] = {}
-        self._pre_hook = register_eager_pre_hook(optimizer, self._before_step)
-        self._post_hook = register_eager_post_hook(optimizer, self._after_step)
+        # Unlike the hooks of an exchange, these are part of the update, so a CUDA graph must capture them.
+        self._pre_hook = optimizer.register_step_pre_hook(run_eagerly(self._before_step))
+        self._post_hook = optimizer.register_step_post_hook(run_eagerly(self._after_step))
 
     def move_innermost(self) -> None:
         """Other hooks merge messages, scale the learning rate and send the weights. None of that is an update."""

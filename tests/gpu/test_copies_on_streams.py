@@ -173,14 +173,15 @@ def test_updates_and_merges_do_not_race_with_weight_snapshot(stand_in_log, overl
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_overlap_lets_forward_pass_run_during_weight_snapshot(overlap):
+def test_only_an_update_of_weights_that_are_sent_without_staging_waits_for_the_transfer(overlap):
     _, here, _ = pair(overlap=overlap)
     compute = torch.accelerator.current_stream(here.device)
     with blocked(here.messages.backend._streams._side_streams[0]):
         here.push()
-        assert compute.query() is overlap
+        until(compute.query)
         here.step()
-        assert not compute.query()
+        time.sleep(0.01)
+        assert compute.query() is not overlap
     here.poll()
     assert (here.slot.tolist(), here.flat.vector.tolist()) == ([0.0] * D, [1.0] * D)
 
@@ -233,8 +234,22 @@ def test_compressing_a_block_does_not_wait_for_the_download_of_the_previous_one(
     with blocked(streams._stream(copy_backends._SEND_STREAM)):
         for slot in slots:
             backend.compute_into(slot, torch.Tensor.zero_)
+        backend.protect_snapshot()  # as before an update, which does not touch the staging buffers
         time.sleep(0.01)
         assert torch.accelerator.current_stream(GPU).query()
+
+
+def test_large_block_is_staged_in_pieces_within_the_memory_limit(monkeypatch, stand_in_log):
+    monkeypatch.setattr(copy_backends, "_PIECE_BYTES", 2048)
+    monkeypatch.setattr(copy_backends, "_STAGING_BYTES", 4096)
+    backend, vector = GpuBackend(Streams(GPU)), torch.arange(5000.0, device=GPU)
+    slot, before = torch.zeros(5000, pin_memory=True), torch.cuda.memory_allocated(GPU)
+    with blocked(torch.accelerator.current_stream(GPU)):
+        copied = backend.copy_now(slot, vector)
+        vector.zero_()
+    copied.synchronize()
+    assert slot.tolist() == list(range(5000)) and not stand_in_log.events("race")
+    assert torch.cuda.memory_allocated(GPU) - before <= 4096
 
 
 def test_host_messages_share_one_staging_buffer_without_races(monkeypatch, stand_in_log):

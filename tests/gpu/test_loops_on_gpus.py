@@ -7,16 +7,26 @@ import torch
 from support.commands import Command, environment
 from support.gpus import gosgd_with_forks
 from support.loop_jobs import summary, weights, write_jobs
+from support.script_loops import regression, update
+from torch import nn
+from torch.nn.functional import mse_loss
 
-pytestmark = pytest.mark.gpu(devices=2)
+import gosgd
+from gosgd.utils.errors import UserError
+
+pytestmark = pytest.mark.gpu
+SHARED_GPU = ["run.workers_per_device=2"] if torch.cuda.device_count() == 1 else []
 
 
 def train(folder, *words):
     folder.mkdir(exist_ok=True)
     write_jobs(folder)
-    with Command(folder, ["train", "loop.yaml", *words, "run.dir=run"], environment(), gosgd_with_forks) as process:
+    with Command(
+        folder, ["train", "loop.yaml", "run.dir=run", *SHARED_GPU, *words], environment(), gosgd_with_forks
+    ) as process:
         output = "".join(process.communicate())
     assert process.returncode == 0, output
+    (folder / "output").write_text(output)
     return folder / "run"
 
 
@@ -27,8 +37,50 @@ def test_epochs_and_eval_data_match_the_cpu(tmp_path):
     assert summary(runs[0])["loss"] == pytest.approx(summary(runs[1])["loss"], abs=1e-6)
 
 
-@pytest.mark.gpu(devices=2, only="stand-in")
+@pytest.mark.gpu(only="stand-in")
 def test_a_graph_that_was_captured_before_attach_sees_the_exchanged_weights(tmp_path):
     run = train(tmp_path, "loop.name=script_loops:captured", "exchange={method: persyn, tau: 2}", "run.device=cuda")
     for rank in range(2):
         assert json.loads((run / f"records-{rank}").read_text())["weight"] == weights(run)["weight"].tolist()
+
+
+def graph_loop(**options):
+    return f"loop={json.dumps({'name': 'script_loops:whole_step_graph', **options})}"
+
+
+PERSYN = "exchange={method: persyn, tau: 3}"
+
+
+@pytest.fixture(scope="module")
+def eager_weights(tmp_path_factory):
+    return weights(train(tmp_path_factory.mktemp("eager"), graph_loop(), PERSYN, "run.device=cpu"))
+
+
+@pytest.mark.parametrize("captures", ["before_attach", "before_steps", "in_loop"])
+def test_a_resumed_graph_of_the_whole_step_trains_like_eager_code_on_the_cpu(tmp_path, eager_weights, captures):
+    words = graph_loop(captures=captures, stop_at=6), PERSYN, "run.device=cuda"
+    assert not (train(tmp_path, *words) / "final/model.safetensors").exists()
+    torch.testing.assert_close(weights(train(tmp_path, *words, "--resume", "auto")), eager_weights, rtol=0, atol=1e-4)
+
+
+@pytest.mark.parametrize("method", ["gosgd, rho: 1, memory: host", "downpour, n_push: 2"])
+def test_a_graph_that_is_captured_while_messages_flow_recovers_from_nan(tmp_path, stand_in_log, method):
+    loop = graph_loop(captures="in_loop", spoils_at=20)
+    run = train(tmp_path, loop, f"exchange={{method: {method}}}", "train={steps: 150, stop: each}", "run.device=cuda")
+    assert (tmp_path / "output").read_text().count("recovered with the weights") == 1
+    inputs, targets = (tensor.float() for tensor in regression(256).tensors)
+    model = nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 1))
+    model.load_state_dict(weights(run))
+    assert mse_loss(model(inputs), targets) < 0.1 * targets.var()
+    assert not stand_in_log.events("race")
+
+
+@pytest.mark.gpu(only="real")
+@pytest.mark.filterwarnings("ignore:The CUDA Graph is empty")
+def test_attach_rejects_a_captured_step_because_its_replays_would_exchange_nothing():
+    model = nn.Linear(3, 1).cuda()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with gosgd.attach(model, optimizer):
+        update(model, optimizer, [tensor.float().cuda() for tensor in regression(4).tensors])
+        with torch.cuda.graph(torch.cuda.CUDAGraph()), pytest.raises(UserError, match="after each replay"):
+            optimizer.step()

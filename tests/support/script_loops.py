@@ -15,6 +15,7 @@ import torch
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.optim import lr_scheduler
+from torch.optim.adam import adam
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
 
 
@@ -331,3 +332,89 @@ def captured(worker):
         assert torch.equal(graph[1], model.weight)
         update(model, optimizer, [tensor.to(worker.device) for tensor in regression(4, worker.rank).tensors])
     record(worker, weight=graph[1].tolist())
+
+
+class ImitatedGraph:
+    """Like a CUDA graph of an Adam step, it calls no hook of the optimizer, and holds addresses instead of tensors."""
+
+    def __init__(self, model, optimizer, batch):
+        self._graph = object.__new__(torch.cuda.CUDAGraph)
+        self._weights = {name: one.detach().requires_grad_() for name, one in model.named_parameters()}
+        self._model, self._batch, self._lr = copy.deepcopy(model), batch, optimizer.param_groups[0]["lr"]
+        states = [optimizer.state[one] for one in model.parameters()]
+        self._state = {key: [state[key] for state in states] for key in states[0]}
+
+    def replay(self):
+        weights, state = list(self._weights.values()), self._state
+        outputs = torch.func.functional_call(self._model, self._weights, self._batch[0])
+        gradients = list(torch.autograd.grad(mse_loss(outputs, self._batch[1]), weights))
+        options = {"beta1": 0.9, "beta2": 0.999, "eps": 1e-8, "weight_decay": 0.0, "amsgrad": False, "maximize": False}
+        with torch.no_grad():
+            moments = state["exp_avg"], state["exp_avg_sq"], []
+            adam(weights, gradients, *moments, state["step"], fused=True, lr=self._lr, **options)
+
+
+def capture_step(model, optimizer, batch):
+    """Warm up on a side stream, undo that training, and capture a whole step."""
+    side_stream, current_stream = torch.cuda.Stream(), torch.cuda.current_stream()
+    trained = [*model.parameters(), *(one for state in optimizer.state.values() for one in state.values())]
+    saved, is_new = [one.detach().clone() for one in trained], not optimizer.state
+    side_stream.wait_stream(current_stream)
+    with torch.cuda.stream(side_stream):
+        optimizer.zero_grad()
+        mse_loss(model(batch[0]), batch[1]).backward()
+        type(optimizer).step.__wrapped__(optimizer)  # without hooks, whose merges would be undone too
+    current_stream.wait_stream(side_stream)
+    for tensor, values in zip(trained, saved, strict=True):
+        tensor.detach().copy_(values)
+    for state in optimizer.state.values() if is_new else ():
+        for tensor in state.values():
+            tensor.zero_()
+    if "STANDIN_GPUS" in os.environ:
+        return ImitatedGraph(model, optimizer, batch)
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph, capture_error_mode="thread_local"):
+        update(model, optimizer, batch)
+    return graph
+
+
+def whole_step_graph(worker, captures="never", stop_at=None, spoils_at=None):
+    """Train with fused Adam and a scheduled learning rate, and replay the step from a CUDA graph once there is one."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 1)).to(worker.device)
+    lr = torch.tensor(0.02, device=worker.device)
+    optimizer = torch.optim.Adam(model.parameters(), lr, fused=True, capturable=captures != "never")
+    scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step / 20))
+    batch = [tensor.float().to(worker.device) for tensor in regression(16).tensors]
+    graph = capture_step(model, optimizer, batch) if captures == "before_attach" else None
+    model = worker.attach(model, optimizer, schedulers=scheduler)
+    if captures == "before_steps":
+        graph = capture_step(model, optimizer, batch)
+    for step in worker.steps():
+        signal_once(worker, stop_at)
+        for static, tensor in zip(batch, regression(16, 1000 * worker.rank + step).tensors, strict=True):
+            static.copy_(tensor)
+        if captures == "in_loop" and graph is None and step >= 3:
+            graph = capture_step(model, optimizer, batch)
+        if spoils_at is not None and worker.rank == 1 and step >= spoils_at:
+            batch[1].fill_(float("nan"))
+            spoils_at = None
+        if graph is None:
+            update(model, optimizer, batch)
+        else:
+            graph.replay()
+        time.sleep(0.005)  # keeps asynchronous workers together
+
+
+def recurrent(worker, stop_at=None):
+    """Train an LSTM, and pack its weights in some steps, as scripts for `DataParallel` do."""
+    torch.manual_seed(0)
+    model = nn.LSTM(3, 4, 2).double().to(worker.device)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.02, fused=True)
+    model = worker.attach(model, optimizer)
+    for step in worker.steps():
+        signal_once(worker, stop_at)
+        if step % 4 == 3:
+            model.flatten_parameters()
+        inputs, targets = (tensor.to(worker.device) for tensor in regression(8, 1000 * worker.rank + step).tensors)
+        update(lambda inputs: model(inputs)[0].sum(1, keepdim=True), optimizer, (inputs, targets))

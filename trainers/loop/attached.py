@@ -155,6 +155,8 @@ class AttachedLoop:
     def _adapt_assembly(self) -> None:
         """Prepare the exchange for user code, which may call its own collectives."""
         exchange, workers = self.exchange, self._context.job.workers
+        if isinstance(exchange, GoSGD):  # a loop such as SAM changes the weights before the optimizer does
+            exchange.expect_other_writers()
         for optimizer in self._optimizers.all:
             self._assembly.overlap(optimizer)
         if self._replication is not None and isinstance(self.state, ReplicatedLoopState):
@@ -296,9 +298,6 @@ class AttachedLoop:
     def _begin_iteration(self, position: int) -> None:
         if isinstance(self.state, ReplicatedLoopState):
             self.state.announce_step(position)
-        if isinstance(self.exchange, GoSGD):  # a loop such as SAM changes the weights before the optimizer does
-            with self.exchange.job.clock.recorder.during("exchange"):
-                self.exchange.finish_copies()
         self.state.profile.begin()
         self._optimizers.advance(position)
         self._find_untrained()

@@ -27,6 +27,12 @@ _SEND_STREAM, _RECEIVE_STREAM = 1, 2
 """Indices of the side streams for outgoing weight copies and for incoming host-to-device copies."""
 _STAGING_BYTES = 256 << 20
 """GPU memory for messages on their way from host memory, and as much for the other direction."""
+_PIECE_BYTES = 64 << 20
+"""Exact weights are staged in pieces, so that a large block needs no more than that memory."""
+
+
+def _copy(of: Tensor, to: Tensor) -> None:
+    to.copy_(of)
 
 
 @dataclass
@@ -88,6 +94,11 @@ class CopyBackend:
         Returns:
             The completion event, or None if the copy has already completed.
         """
+        slot.copy_(vector)
+        return None
+
+    def copy_now(self, slot: Tensor, vector: Tensor) -> Event | None:
+        """Like `snapshot`, but any later work may modify `vector`, without a call of `protect_snapshot`."""
         slot.copy_(vector)
         return None
 
@@ -176,10 +187,13 @@ class Streams:
         self._pinner = MemoryPinner(device)
         self._side_streams: list[Any] = [torch.Stream(device), torch.Stream(device)]
 
-    def copy(self, to: Tensor, of: Tensor, stream_index: int = 0) -> None:
-        for tensor in (to, of):
+    def pin(self, *tensors: Tensor) -> None:
+        for tensor in tensors:
             if tensor.device.type == "cpu":
                 self._pinner.request(tensor)
+
+    def copy(self, to: Tensor, of: Tensor, stream_index: int = 0) -> None:
+        self.pin(to, of)
         with self._stream(stream_index) if stream_index else contextlib.nullcontext():
             to.copy_(of, non_blocking=True)
 
@@ -214,10 +228,24 @@ class GpuBackend(CopyBackend):
         streams = self._streams
         if parameters < len(vector):
             streams.copy(slot[parameters:], vector[parameters:])
-        streams.wait(streams.record(), stream_index=_SEND_STREAM)
-        streams.copy(slot[:parameters], vector[:parameters], stream_index=_SEND_STREAM)
-        self._copy_done_event = streams.record(stream_index=_SEND_STREAM)
+        self._copy_done_event = self._send(slot[:parameters], vector[:parameters])
         return self._copy_done_event
+
+    def _send(self, slot: Tensor, values: Tensor) -> Event:
+        """Copy on the side stream, after all work that the compute stream has so far."""
+        self._streams.wait(self._streams.record(), stream_index=_SEND_STREAM)
+        self._streams.copy(slot, values, stream_index=_SEND_STREAM)
+        return self._streams.record(stream_index=_SEND_STREAM)
+
+    def copy_now(self, slot: Tensor, vector: Tensor) -> Event | None:
+        """Copy within the GPU, which is many times faster than PCIe, and from there to the host on a side stream."""
+        if slot.device == self._streams.device:
+            slot.copy_(vector)
+            return self._streams.record()
+        event, piece_numel = None, _PIECE_BYTES // slot.element_size()
+        for to, of in zip(slot.split(piece_numel), vector.split(piece_numel), strict=True):
+            event = self.compute_into(to, partial(_copy, of))
+        return event
 
     def compute_into(self, slot: Tensor, compute: Callable[[Tensor], None]) -> Event | None:
         """Build the message on the compute stream. If the buffer `slot` is on the CPU, copy to it on a side stream."""
@@ -227,8 +255,7 @@ class GpuBackend(CopyBackend):
         buffer = self._send_buffers.take(slot.nbytes, self._new_buffer, self._streams.wait)
         message = buffer.like(slot)
         compute(message)
-        self.snapshot(slot, message, len(message))
-        buffer.released = self._streams.record(stream_index=_SEND_STREAM)
+        buffer.released = self._send(slot, message)
         return buffer.released
 
     def _new_buffer(self, nbytes: int) -> StagingBuffer:

@@ -15,7 +15,8 @@ from gosgd.gossip.compression.wire_format import COMPRESSED, WireFormat
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.gossip.weights.divergence import AsyncRms, has_fast_dot
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
+from gosgd.gossip.weights.optimizer_hooks import is_capturing, run_eagerly
+from gosgd.gossip.weights.optimizer_state import has_cuda_graph
 from gosgd.gossip.weights.vector_copies import MeasuringCopy, lerp_or_copy
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
 
@@ -59,7 +60,8 @@ class WeightCopier:
         self.codec = None if wire_format is None else WeightCodec(wire_format, self._blocks, workspace)
         self._copy_and_measure = MeasuringCopy(compile_after)
         self.can_measure_magnitude = has_fast_dot(flat.vector) and not self.backend.asynchronous
-        self._overlap_enabled = False
+        self._waits_in_optimizer = False
+        self._has_other_writers = False
         self._blocks_being_copied: set[int] = set()
         self._error_estimates = [ConsensusErrorEstimator(seed=seed) for _ in parts]
         self._next_estimate_step = [0] * len(parts)
@@ -67,8 +69,20 @@ class WeightCopier:
 
     def overlap(self, optimizer: Optimizer) -> RemovableHandle:
         """Let weight copies overlap with computation until the next optimizer step. Returns the hook's handle."""
-        self._overlap_enabled = True
-        return register_eager_pre_hook(optimizer, lambda *_: self.wait_for_weight_copies())
+        self._waits_in_optimizer = not self._has_other_writers
+        if self.backend.asynchronous and has_cuda_graph():
+            self.expect_other_writers()
+        return optimizer.register_step_pre_hook(run_eagerly(self._before_update))
+
+    def expect_other_writers(self) -> None:
+        """Stop relying on the optimizer's hook, which neither a replayed CUDA graph nor other code would call."""
+        self._waits_in_optimizer, self._has_other_writers = False, True
+
+    def _before_update(self, *_: object) -> None:
+        if is_capturing():  # which has begun with a synchronization, so no copy is pending
+            self.expect_other_writers()
+        else:
+            self.wait_for_weight_copies()
 
     def wait_for_weight_copies(self) -> None:
         """Make later GPU work wait for all pending weight copies."""
@@ -85,11 +99,10 @@ class WeightCopier:
         weights = self._blocks[block]
         if self.codec is not None and slot.dtype == COMPRESSED:
             return self.backend.compute_into(slot, partial(self.codec.write, block))
-        event = self.backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
+        if not self._waits_in_optimizer:
+            return self.backend.copy_now(slot[: len(weights)], weights)
         self._blocks_being_copied.add(block)
-        if not self._overlap_enabled:
-            self.wait_for_weight_copies()
-        return event
+        return self.backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
 
     def write_and_measure(self, slot: Tensor, block: int = 0) -> AsyncRms:
         """Copy a block of weights into the buffer `slot`, and return its parameters' RMS (a lower bound for int8)."""

@@ -83,8 +83,8 @@ class GoSGD(VectorGossip):
     def overlap(self, optimizer: Optimizer) -> None:
         """Overlap message copies with gradient computation. Afterwards only `optimizer` may change the weights.
 
-        Without this, the next GPU step waits for the copy. With a single optimizer, messages that arrive during the
-        computation are also merged before the update instead of after it, which reduces their staleness by one step.
+        Without this, a GPU first copies the weights into staging memory. With a single optimizer, messages that arrive
+        during the computation are also merged before the update, which reduces their staleness by one step.
         """
         if optimizer not in self._runtime.guard.recovery.optimizers:
             super().overlap(optimizer)
@@ -95,9 +95,9 @@ class GoSGD(VectorGossip):
             self._lr_scaling.end_search()
             self._lr_scaling.attach(optimizer)
 
-    def finish_copies(self) -> None:
-        """Let the device finish reading outgoing weights, so that code other than the optimizer may change them."""
-        self._copier.wait_for_weight_copies()
+    def expect_other_writers(self) -> None:
+        """Let any code change the weights despite `overlap`. Messages then pass through staging memory on the GPU."""
+        self._copier.expect_other_writers()
 
     def _before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._consensus.raise_if_consensus_loaded("a step")
