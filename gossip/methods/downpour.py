@@ -11,8 +11,11 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
+import torch
 from pydantic import Field
+from torch import Tensor
 
+from gosgd.gossip.communication.queue.copy_backends import GpuBackend
 from gosgd.gossip.communication_matrices import CENTER, Copy, PushAccumulator, Schedule, ServerMixing
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
@@ -96,6 +99,7 @@ class Downpour(ServerBased):
         self._has_unpushed_updates = False
         self._may_have_marker = True
         self._push_count = self._fetch_count = 0
+        self._backend: GpuBackend | None = None
 
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh or steps % self.options.n_fetch == 0)
@@ -124,12 +128,15 @@ class Downpour(ServerBased):
     def step(self) -> None:
         self.count_step()
         self._has_unpushed_updates = True
+        self.client.finish_flush(wait=False)
         push_due = self.steps % self.options.n_push == 0
         fetch_due = self.steps % self.options.n_fetch == 0
         # Check for divergence before fetches too: a fetch would hide NaN weights but leave NaNs in the unpushed update.
         if (push_due or fetch_due) and not self._may_send():
             return
-        if push_due:
+        if push_due and not fetch_due and self._can_push_in_background():
+            self._start_push()
+        elif push_due:
             self._push()
         if fetch_due:
             self._fetch()
@@ -140,24 +147,63 @@ class Downpour(ServerBased):
             self._update_baseline[span] = self.flat.vector[span]
         return adopted
 
-    def _push(self) -> None:
-        weights, parameter_numel, workers = self.flat.vector, self.flat.parameter_size, self.job.workers
-        server_lr, buffer_share = self.options.update_factor(workers), self.options.buffer_share(workers)
+    def _take_update(self) -> Tensor:
+        """Turn the baseline into the vector to push."""
+        self.client.finish_flush()
+        weights, parameter_numel = self.flat.vector, self.flat.parameter_size
         update = self._update_baseline.neg_().add_(weights)
         update[parameter_numel:].copy_(weights[parameter_numel:])
         for span in self.flat.untrained.values():  # these are averaged, whatever the server's learning rate
-            update[span].div_(workers * server_lr)
+            update[span].div_(self.job.workers * self.options.update_factor(self.job.workers))
+        return update
+
+    def _unscale(self, update: Tensor) -> Tensor:
+        for span in self.flat.untrained.values():
+            update[span].mul_(self.job.workers * self.options.update_factor(self.job.workers))
+        return update
+
+    def _push(self) -> None:
+        weights, parameter_numel, workers = self.flat.vector, self.flat.parameter_size, self.job.workers
+        server_lr, buffer_share = self.options.update_factor(workers), self.options.buffer_share(workers)
+        update = self._take_update()
         version = self.client.flush(update, buffer_share, server_lr)
         if version is None:  # cancelled by a stop signal: the updates are kept
-            for span in self.flat.untrained.values():
-                update[span].mul_(workers * server_lr)
-            self._update_baseline.neg_().add_(weights)
+            self._unscale(update).neg_().add_(weights)
             return
         self._update_baseline.copy_(weights)
         self._has_unpushed_updates = False
+        self._count_push()
+        self._record_move("flush", at=version, parameters=parameter_numel, share=buffer_share, server_lr=server_lr)
+
+    def _count_push(self) -> None:
         self._remove_marker()
         self._push_count += 1
-        self._record_move("flush", at=version, parameters=parameter_numel, share=buffer_share, server_lr=server_lr)
+
+    def _can_push_in_background(self) -> bool:
+        """A trace and a simulation need the moment of the push. On a CPU, the thread would compete with training."""
+        return self._streams is not None and not self.tracer.on and not self.job.clock.simulated
+
+    def _start_push(self) -> None:
+        """Push while the GPU goes on with the next steps, which do not depend on the server's answer."""
+        assert self._streams is not None
+        weights, workers = self.flat.vector, self.job.workers
+        self._backend = self._backend or GpuBackend(self._streams)
+        copied = self._backend.copy_now(self.client.buffer, self._take_update())
+        self._update_baseline.copy_(weights)
+        self._has_unpushed_updates = False
+
+        def wait_for_copy() -> None:
+            assert copied is not None
+            torch.accelerator.set_device_index(weights.device.index)  # a new thread would otherwise open GPU 0
+            copied.synchronize()
+
+        def keep_update() -> None:
+            parameters = slice(self.flat.parameter_size)
+            self._update_baseline[parameters] -= self._unscale(self.client.buffer.to(weights.device))[parameters]
+            self._has_unpushed_updates = True
+
+        server_lr, buffer_share = self.options.update_factor(workers), self.options.buffer_share(workers)
+        self.client.start_flush(buffer_share, server_lr, wait_for_copy, self._count_push, keep_update)
 
     def _fetch(self) -> None:
         version = self.client.fetch()
@@ -171,6 +217,7 @@ class Downpour(ServerBased):
         self._record_move("fetch", at=version)
 
     def _finish(self) -> None:
+        self.client.finish_flush()
         if self._has_unpushed_updates:
             self._push()
 

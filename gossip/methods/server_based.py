@@ -14,6 +14,7 @@ from gosgd.gossip.communication.parameter_server.client import CentralClient, Lo
 from gosgd.gossip.communication.parameter_server.server import Server
 from gosgd.gossip.communication.parameter_server.server_process import MAX_RESTARTS, ServerProcess
 from gosgd.gossip.communication.parameter_server.server_protocol import check_socket_path
+from gosgd.gossip.communication.queue.copy_backends import Streams
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.transfer_progress import show_progress
@@ -57,6 +58,7 @@ class ServerBased(Exchange):
     client: CentralClient
     folder: Path | None = None
     _publishes_samples = False
+    _streams: Streams | None = None  # on a GPU
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -99,6 +101,9 @@ class ServerBased(Exchange):
         snapshot_s = self.options.snapshot_s
         self._interrupted = interrupted
         self.client = CentralClient(self.transport, self.flat.parameter_size, address, wait_for_restart, snapshot_s)
+        if not self.flat.vector.is_cpu:
+            self._streams = Streams(self.flat.vector.device)
+            self._streams.pin(self.client.buffer)
         initial_center = self._loaded.get("center", self.flat.vector)
         if "center" not in self._loaded and "updates" in self._loaded:  # they will be pushed
             initial_center = initial_center - self._loaded["updates"].to(initial_center.device)

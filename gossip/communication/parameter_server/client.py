@@ -15,6 +15,7 @@ from gosgd.gossip.communication.deadline import Cancelled
 from gosgd.gossip.communication.membership.mailboxes import LoadTag
 from gosgd.gossip.communication.membership.member import JobPhase
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
+from gosgd.gossip.communication.parameter_server.background_request import BackgroundRequest
 from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable, map_vector
 from gosgd.gossip.communication.parameter_server.server_protocol import ServerLostError, SocketChannel
 from gosgd.gossip.communication.recorder import SERVER
@@ -188,6 +189,7 @@ class CentralClient:
         self.requests = 0
         self.job_step = 0
         self.waited_s = 0.0
+        self._background_flush: BackgroundRequest | None = None
 
     def join(self, vector: Tensor, version: int, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job and fetch the central weights into `buffer`. Returns False if interrupted.
@@ -230,6 +232,43 @@ class CentralClient:
         """Push a Downpour update. Returns the server's count of updates and fetches, or None if interrupted."""
         return self._move("flush", vector, share=share, server_lr=server_lr)
 
+    def start_flush(
+        self,
+        share: float,
+        server_lr: float,
+        wait_for_buffer: Callable[[], None],
+        on_applied: Callable[[], None],
+        on_cancelled: Callable[[], None],
+    ) -> None:
+        """Push the update in `buffer` in the background. Call `finish_flush` before you fill the buffer.
+
+        Args:
+            wait_for_buffer, on_applied: called in the background, before the request and after its response.
+            on_cancelled: called by `finish_flush` if the server has not answered. The buffer still holds the update.
+        """
+
+        def request(gives_up: Callable[[], bool]) -> bool:
+            wait_for_buffer()
+            response = self._request("flush", self.buffer, {"share": share, "server_lr": server_lr}, gives_up)
+            if response is not None:
+                on_applied()
+            return response is not None
+
+        def on_end(was_applied: bool) -> None:
+            if was_applied:
+                self._transport.clock.recorder.send(SERVER, self.buffer.nbytes)
+            else:
+                on_cancelled()
+
+        self._background_flush = BackgroundRequest(request, on_end)
+
+    def finish_flush(self, wait: bool = True) -> None:
+        """Complete a background push, as every request does first. Without `wait`, leave it if it is under way."""
+        if (flush := self._background_flush) is not None and (wait or flush.has_ended):
+            flush.wait(self._interrupted)
+            self._background_flush = None
+            flush.finish()
+
     def fetch(self) -> int | None:
         """Pull the server's weights into `buffer`. Returns its count of updates and fetches, or None if interrupted."""
         return self._move("fetch")
@@ -262,6 +301,11 @@ class CentralClient:
 
     def close(self) -> None:
         """Close the connection. The server treats this as a worker failure unless `leave` was called first."""
+        if (flush := self._background_flush) is not None:  # the worker leaves after an error
+            self._wait_for_restart, self._background_flush = False, None
+            if (channel := self._channel) is not None:
+                channel.shut_down()
+            flush.wait(lambda: True)
         if self._channel is not None and self._is_leaving:
             with contextlib.suppress(OSError):
                 self._send({"do": "bye", "request": self._request_id})
@@ -269,6 +313,7 @@ class CentralClient:
 
     def publish(self, vector: Tensor, step: int, job_step: int = 0, as_sample: bool = False) -> None:
         """Send the weights to the server's host for evaluation. This is best-effort and awaits no response."""
+        self.finish_flush()
         if self._channel is None:
             return
         message = {"do": "publish", "step": step, "job_step": job_step, "sent_bytes": self._transport.status.sent_bytes}
@@ -279,7 +324,7 @@ class CentralClient:
             with contextlib.suppress(OSError):  # the next request will detect the lost connection
                 self._send(message, self.buffer[: len(vector)].copy_(vector))
         except Cancelled:
-            self._cancel_request("publish")
+            self._cancel_request("publish", self._interrupted)
 
     def refresh(self) -> None:
         """Update `version` and the other workers' steps, without a transfer of weights."""
@@ -302,7 +347,7 @@ class CentralClient:
     def _is_out_of_time(self) -> bool:
         return isinstance(self._address, RemoteAddress) and self._transport.deadline.has_passed
 
-    def _cancel_request(self, op: str) -> dict[str, Any] | None:
+    def _cancel_request(self, op: str, interrupted: Callable[[], bool]) -> dict[str, Any] | None:
         """Drop the connection. Return a response if the request was a push, and has arrived after all.
 
         If the link was only too slow, connect again, so that this worker can still leave the job.
@@ -313,7 +358,7 @@ class CentralClient:
         if op in _TRANSFER_OPS and self._is_out_of_time():
             self._request_id += 1  # or the server would repeat its response
             with contextlib.suppress(Cancelled, ServerLostError):
-                last_applied = self._connect(grace_s=_CONNECT_TIMEOUT_S)
+                last_applied = self._connect(interrupted, grace_s=_CONNECT_TIMEOUT_S)
                 return last_applied if op == "flush" and last_applied["request"] == self._request_id - 1 else None
             self._disconnect()
         self._request_cancelled = True
@@ -332,14 +377,20 @@ class CentralClient:
 
     def _call_server(self, op: str, vector: Tensor | None = None, **fields: object) -> dict[str, Any] | None:
         """Send a request and return the response, or None if this or an earlier request was interrupted."""
+        self.finish_flush()
+        return self._request(op, vector, fields, self._interrupted)
+
+    def _request(
+        self, op: str, vector: Tensor | None, fields: dict[str, object], interrupted: Callable[[], bool]
+    ) -> dict[str, Any] | None:
         if self._request_cancelled or (op in _TRANSFER_OPS and self._is_out_of_time()):
             return None
         start_time = time.monotonic()
         self._request_id += 1
         try:
-            response = self._answer({"do": op, "request": self._request_id, **fields}, vector)
+            response = self._answer({"do": op, "request": self._request_id, **fields}, vector, interrupted)
         except Cancelled:
-            if (last_applied := self._cancel_request(op)) is None:
+            if (last_applied := self._cancel_request(op, interrupted)) is None:
                 return None
             response = last_applied
         except BaseException:
@@ -356,20 +407,22 @@ class CentralClient:
             self.exchanged_version = self.version
         return response
 
-    def _answer(self, message: dict[str, Any], vector: Tensor | None) -> dict[str, Any]:
+    def _answer(
+        self, message: dict[str, Any], vector: Tensor | None, interrupted: Callable[[], bool]
+    ) -> dict[str, Any]:
         """Send a request and wait for the response, reconnecting and resending if the connection is lost."""
         op, disconnected_at = message["do"], 0.0
         description = f"the server to answer a {op!r} request"
         grace_s = self._address.grace_s + self.buffer.nbytes / _SERVER_BYTES_PER_S
-        interrupted = self._interrupted
+        gives_up = interrupted
         if op == "join":
             description, grace_s = "the other workers to start", 0.0
         elif self._transport.deadline.has_checkpoints and isinstance(self._address, RemoteAddress):
-            interrupted, grace_s = self._is_out_of_time, 0.0 if op in _TRANSFER_OPS else _CONNECT_TIMEOUT_S
+            gives_up, grace_s = self._is_out_of_time, 0.0 if op in _TRANSFER_OPS else _CONNECT_TIMEOUT_S
         while True:
             try:
                 if self._channel is None:
-                    last_response = self._connect()
+                    last_response = self._connect(interrupted)
                     was_applied = last_response["request"] == self._request_id
                     if disconnected_at:
                         outcome = "had been carried out" if was_applied else "is sent again"
@@ -380,7 +433,7 @@ class CentralClient:
                 if vector is not None:
                     self.buffer.copy_(vector)
                 self._send(message, None if vector is None else self.buffer)
-                return self._receive(_InterruptibleWait(self._warn, description, interrupted, grace_s))
+                return self._receive(_InterruptibleWait(self._warn, description, gives_up, grace_s))
             except EOFError, OSError:
                 self._disconnect()
             if not self._wait_for_restart:
@@ -391,9 +444,9 @@ class CentralClient:
             disconnected_at = disconnected_at or time.monotonic()
             self._warn("lost the connection to the parameter server during a %r request; reconnecting", op)
 
-    def _connect(self, grace_s: float = 0.0) -> dict[str, Any]:
+    def _connect(self, interrupted: Callable[[], bool], grace_s: float = 0.0) -> dict[str, Any]:
         """Wait for the server and connect. Returns the server's record of this worker's last applied request."""
-        transport, wait = self._transport, _InterruptibleWait(self._warn, "the server", self._interrupted, grace_s)
+        transport, wait = self._transport, _InterruptibleWait(self._warn, "the server", interrupted, grace_s)
         handshake = {
             "member": transport.me,
             "dimension": transport.spec.dimension,

@@ -302,7 +302,7 @@ def test_worker_still_joining_at_startup_deadline_is_not_dropped(cluster):
     job = cluster(2)
     job.server._deadline, job.server._restarts = 0.0, False
     slow, fast = job.worker(1), job.worker(2)
-    slow._connect()
+    slow._connect(lambda: False)
     assert fast.join(torch.zeros(D), 0)
     assert not fast.leave(only_last=True)
 
