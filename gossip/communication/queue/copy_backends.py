@@ -243,7 +243,7 @@ class GpuBackend(CopyBackend):
             slot.copy_(vector)
             return self._streams.record()
         event, piece_numel = None, _PIECE_BYTES // slot.element_size()
-        for to, of in zip(slot.split(piece_numel), vector.split(piece_numel), strict=True):
+        for to, of in zip(torch.split(slot, piece_numel), torch.split(vector, piece_numel), strict=True):
             event = self.compute_into(to, partial(_copy, of))
         return event
 
