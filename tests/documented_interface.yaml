@@ -161,7 +161,8 @@ keys:
     simulate.jitter simulate.latency simulate.links_per_node simulate.model_size simulate.step_time simulate.workers_per_node
     task train.channels_last train.clip train.clip_layers train.compile train.cudnn_benchmark train.epochs train.exchange_regularizer_state
     train.find_unused_parameters train.freeze train.freeze_batch_norm train.grad_accum_steps train.init_from train.keep_encoding
-    train.monitor train.monitor.metric train.monitor.mode train.monitor.patience train.precision train.profile train.profile.start
+    train.monitor train.monitor.metric train.monitor.mode train.monitor.patience train.orthogonalize_exclude
+    train.orthogonalize_include train.precision train.profile train.profile.start
     train.profile.steps train.replicate train.sampling train.shard train.steps train.stop train.threads
   model: alexnet cnn elu11 gpt inception lenet mlp pretrained vgg16 wide_resnet
   model alexnet: activation classifier dropout filters hidden kernel match_parameters normalization pool slope width
@@ -178,7 +179,7 @@ keys:
   optimizer: adam adamw muon qhm sgd
   optimizer adam: beta1 beta2 decay eps groups lr schedule weight_decay
   optimizer adamw: beta1 beta2 decay eps groups lr schedule weight_decay
-  optimizer muon: adamw_lr_factor beta1 beta2 decay eps exclude groups lr momentum schedule weight_decay
+  optimizer muon: adamw_lr_factor beta1 beta2 decay eps exclude groups include lr momentum schedule weight_decay
   optimizer qhm: decay groups lr momentum nu schedule weight_decay
   optimizer sgd: decay groups lr momentum nesterov schedule weight_decay
   optimizer.schedule: constant cosine exponential multistep

@@ -64,6 +64,8 @@ class Train(Config):
             before `clip`.
         orthogonalize: replace the optimizer's update of each hidden weight matrix by its orthogonal factor, as Muon
             does, with any optimizer and method. It costs time in each step, and does not work with `shard`.
+        orthogonalize_include: glob patterns of additional parameters or modules for `orthogonalize`.
+        orthogonalize_exclude: glob patterns of parameters or modules that `orthogonalize` leaves alone.
         exchange_regularizer_state: exchange the moving averages of regularizers like weights; otherwise each worker
             keeps its own. Parameters that a regularizer learns are always exchanged.
         init_from: warm start from a run directory, its folder best/, or a weights file. Tensors that differ in name or
@@ -95,6 +97,8 @@ class Train(Config):
     clip: float | None = Field(default=None, gt=0)
     clip_layers: float | None = Field(default=None, gt=0)
     orthogonalize: bool = False
+    orthogonalize_include: list[str] = Field(default_factory=list)
+    orthogonalize_exclude: list[str] = Field(default_factory=list)
     exchange_regularizer_state: bool = False
     init_from: str | None = Field(default=None, min_length=1)
     keep_encoding: bool | Literal["auto"] = "auto"

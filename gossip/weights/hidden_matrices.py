@@ -1,90 +1,253 @@
-"""Selection of the weight matrices of a model's hidden layers, for Muon and for orthogonal updates."""
+"""Selects the weights of a model's hidden layers by their role, for Muon and for orthogonal updates.
 
-from collections.abc import Iterable, Sequence
+The selection begins with what the modules declare, and each weight is decided by the first training step that uses it.
+"""
+
+import contextlib
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
+from weakref import WeakSet
 
+import torch.distributed as dist
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
+from gosgd.gossip.weights import declared_layers
+from gosgd.gossip.weights.declared_layers import CONVOLUTIONS, EMBEDDINGS, SEQUENCE_LAYERS, is_layer, own_parameters
+from gosgd.gossip.weights.forward_watch import ForwardWatch
+from gosgd.gossip.weights.sharded_replicas import is_sharded
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import without_compile_wrappers
 
-__all__ = ["hidden_matrices"]
+__all__ = ["HiddenMatrices", "observe_eagerly", "selection_of_run"]
 
-_EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
-_LINEAR_LAYERS = (nn.Linear, nn.MultiheadAttention, nn.RNNBase, nn.RNNCellBase)
-_CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)
+_OBSERVES_SINCE = 15
+"""The first version of the run directory whose jobs look at a forward pass."""
+_first_versions = [_OBSERVES_SINCE]
+_watching: WeakSet[HiddenMatrices] = WeakSet()
 
 
-def hidden_matrices(model: nn.Module, exclude: Sequence[str] = ()) -> dict[str, Tensor]:
-    """Return the trainable weight matrices of linear, attention and recurrent layers, by name.
+@contextlib.contextmanager
+def selection_of_run(first_version: int) -> Iterator[None]:
+    """Let all optimizers, including those that the user's code builds, select as they did when a stored run began."""
+    _first_versions.append(first_version)
+    try:
+        yield
+    finally:
+        _first_versions.pop()
 
-    The output layer, weights tied to an embedding and LoRA factors are excluded.
+
+def observe_eagerly(model: nn.Module, forward: Callable[[], object]) -> None:
+    """Decide all weights of a model before it is compiled, so that it is compiled only once, without the hooks."""
+    for selection in [one for one in _watching if one.model is _unwrap(model)]:
+        selection.observe(forward)
+
+
+class HiddenMatrices:
+    """The weights of one model that are hidden matrices, stacks of them, or convolution kernels.
 
     Args:
-        exclude: glob patterns of additional parameters or modules to exclude.
+        include, exclude: parameters that override the selection. `exclude` wins.
+        prefix: of the two options that name them, for messages.
 
-    Raises:
-        UserError: a name in `exclude` matches no parameter.
+    Attributes:
+        selected: the weights, including frozen ones.
+        kernels: the weights that are convolution kernels. Any other one with three dimensions is a stack of matrices.
+        included: the weights that `include` names.
+        undecided: the weights for which `update` may still change `selected` and `kernels`.
+        revision: counts the times that it has decided some.
     """
-    excluded_params = _match_parameters(model, exclude)
-    return {
-        name: weight
-        for name, weight in hidden_weights(model).items()
-        if weight.ndim == 2 and weight not in excluded_params and "lora_" not in name
-    }
 
+    def __init__(self, model: nn.Module, include: set[Tensor], exclude: set[Tensor], prefix: str) -> None:
+        self.model = model = _unwrap(model)
+        self._prefix = prefix
+        self.names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
+        self._layers = {module: _matrices(own_parameters(module)) for module in model.modules() if is_layer(module)}
+        self.kernels = _weights_of(model, CONVOLUTIONS)
+        self.included = set(_matrices(include.intersection(self.names) - exclude))
+        self._output_layer = declared_layers.output_layer(model)
+        self._is_sharded = any(map(is_sharded, self.names))  # FSDP2 expects a backward pass after each forward pass
+        self._watch: ForwardWatch | None = None
+        self._awaited: set[Tensor] = set()
+        self._observed: dict[Tensor, bool] = {}
+        self.undecided: set[Tensor] = set()
+        self.revision = 0
+        if _first_versions[-1] < _OBSERVES_SINCE:
+            self.selected = set(declared_layers.hidden_weights(model, include_frozen=True).values()) - exclude
+        else:
+            never = _weights_of(model, EMBEDDINGS) | declared_layers.output_embeddings(model) | exclude
+            candidates = set(_matrices(self.names)) - never
+            of_layers = {weight for weights in self._layers.values() for weight in weights}
+            self._bare = candidates - of_layers
+            stacks = {weight for weight in self._bare if weight.ndim == 3 and min(weight.shape) > 1}
+            self._declared = (candidates & of_layers) | stacks
+            self.undecided = candidates - self.included - _weights_of(model, SEQUENCE_LAYERS, recurse=True)
+            self.selected = self._declared - (self._output_layer & self.undecided)
+        self.selected |= self.included
 
-def hidden_weights(model: nn.Module, include_frozen: bool = False) -> dict[str, Tensor]:
-    """Return the hidden-layer weights by name, including convolution kernels and LoRA factors."""
-    layers = (module for module in model.modules() if _is_linear(module) or isinstance(module, _CONVOLUTIONS))
-    embeddings = _direct_parameters(module for module in model.modules() if isinstance(module, _EMBEDDINGS))
-    hidden_params = _direct_parameters(layers) - embeddings - _direct_parameters(_output_layer(model))
-    return {
-        name: parameter
-        for name, parameter in model.named_parameters()
-        if parameter in hidden_params
-        and (parameter.requires_grad or include_frozen)
-        and parameter.ndim >= 2
-        and parameter.is_floating_point()
-    }
+    @classmethod
+    def of_models(
+        cls, models: Sequence[nn.Module], include: Sequence[str] = (), exclude: Sequence[str] = (), prefix: str = ""
+    ) -> list[HiddenMatrices]:
+        """Return a selection for each model, because each has its own heads.
 
+        Args:
+            include, exclude: glob patterns of parameters or modules, in any of the models.
 
-def _is_linear(module: nn.Module) -> bool:
-    # Hugging Face's `Conv1D` (used by GPT-2) is a linear layer with a transposed weight matrix.
-    return isinstance(module, _LINEAR_LAYERS) or any(base.__name__ == "Conv1D" for base in type(module).__mro__)
+        Raises:
+            UserError: a pattern matches nothing.
+        """
+        included = _match_parameters(models, include, f"{prefix}include")
+        excluded = _match_parameters(models, exclude, f"{prefix}exclude")
+        return [cls(model, included, excluded, prefix) for model in models]
 
+    def matrix_shape(self, weight: Tensor) -> tuple[int, int]:
+        """Return the rows and columns of a weight's matrices. A kernel has one row for each of its first channels."""
+        return (
+            (len(weight), weight.shape[1:].numel()) if weight in self.kernels else (weight.shape[-2], weight.shape[-1])
+        )
 
-def _direct_parameters(modules: Iterable[nn.Module]) -> set[Tensor]:
-    return {parameter for module in modules for parameter in module.parameters(recurse=False)}
+    def may_select(self, weight: Tensor) -> bool:
+        """Return whether a weight is selected, or belongs to no layer and so can only be selected by `update`."""
+        return weight in self.selected or (weight in self.undecided and weight in self._bare)
 
+    def watch(self, trained: Collection[Tensor]) -> None:
+        """Watch the forward passes until the roles of the `trained` tensors are known."""
+        self._awaited = {weight for weight in self.undecided if weight in trained and weight.requires_grad}
+        if self._awaited:
+            self._watch = ForwardWatch(self.model, self._layers, self._bare)
+            _watching.add(self)
+        else:
+            self.undecided.clear()
 
-def _output_layer(model: nn.Module) -> list[nn.Module]:
-    """Return the modules of `get_output_embeddings()` if available, or else the last layer with a weight matrix."""
-    get_output_embeddings = getattr(model, "get_output_embeddings", None)
-    if get_output_embeddings is not None and (output_layer := get_output_embeddings()) is not None:
-        return list(output_layer.modules())
-    layers = [
-        module for module in model.modules() if _has_weight_matrix(module) and not isinstance(module, _EMBEDDINGS)
-    ]
-    return layers[-1:]
+    def keep(self, weights: Iterable[Tensor], selected: Collection[Tensor]) -> None:
+        """Decide those of `weights` that are still undecided, as a checkpoint has stored them."""
+        for weight in self.undecided.intersection(weights):
+            self._decide(weight, weight in selected)
+        self._close_if_done()
 
+    def observe(self, forward: Callable[[], object]) -> None:
+        """Decide all weights from one extra pass."""
+        if (watch := self._watch) is not None and not self._is_sharded:
+            watch.run(forward)
+            self._finish_with(watch)
 
-def _has_weight_matrix(module: nn.Module) -> bool:
-    return any(parameter.ndim >= 2 for parameter in module.parameters(recurse=False))
+    def update(self) -> None:
+        """Decide the weights that have been used since the last call. Call this before each update of the weights.
 
+        Raises:
+            UserError: the processes that average their gradients could decide differently.
+        """
+        if (watch := self._watch) is None:
+            return
+        if not self._is_sharded and watch.repeat_compiled_pass():
+            self._finish_with(watch)
+            return
+        self._read_uses(watch)
+        for weight in [one for one in self.names if one in self.undecided and one.grad is not None]:
+            if not watch.has_seen_pass:
+                break
+            if (is_hidden := self._infer_unseen(weight, watch)) is None:
+                self._check_not_from_peer(weight)
+            self._decide(weight, bool(is_hidden))
+        self._close_if_done()
 
-def _match_parameters(model: nn.Module, patterns: Sequence[str]) -> set[Tensor]:
-    """Return the parameters that match a pattern, either directly or through a parent module."""
-    named_parameters = dict(model.named_parameters(remove_duplicate=False))
-    excluded_params: set[Tensor] = set()
-    for pattern in patterns:
-        matching_names = [
-            name for name in named_parameters if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")
-        ]
-        if not matching_names:
-            examples = ", ".join(repr(name) for name in list(named_parameters)[-3:])
+    def _finish_with(self, watch: ForwardWatch) -> None:
+        """An extra pass is in evaluation mode, so it skips auxiliary heads."""
+        self._read_uses(watch)
+        for weight in self.undecided & self._awaited if watch.has_seen_pass else ():
+            self._decide(weight, bool(self._infer_unseen(weight, watch)))
+        self._close()
+
+    def _read_uses(self, watch: ForwardWatch) -> None:
+        for weight in self.undecided.intersection(watch.uses):
+            uses = watch.uses[weight]
+            if any(use.is_convolution for use in uses):
+                self.kernels.add(weight)
+            self._decide(weight, bool(uses) and all(use.is_hidden for use in uses))
+            if uses:
+                self._observed[weight] = weight in self.selected
+        watch.forget()
+
+    def _decide(self, weight: Tensor, is_hidden: bool) -> None:
+        self.undecided.discard(weight)
+        (self.selected.add if is_hidden else self.selected.discard)(weight)
+        self.revision += 1
+
+    def _is_declared_hidden(self, weight: Tensor) -> bool:
+        """The order of the modules matters only as long as no head has been seen."""
+        has_seen_head = not all(self._observed.values())
+        return weight in self._declared and (has_seen_head or weight not in self._output_layer)
+
+    def _infer_unseen(self, weight: Tensor, watch: ForwardWatch) -> bool | None:
+        """Return whether a weight that no graph has shown is hidden, or None if nothing says so."""
+        pattern = _unnumbered(self.names[weight])
+        # Such as the other experts in a `ModuleList`, to which this process has routed tokens.
+        alike = {role for other, role in self._observed.items() if _unnumbered(self.names[other]) == pattern}
+        if len(alike) == 1:
+            return alike.pop()
+        return None if watch.is_complete else self._is_declared_hidden(weight)
+
+    def _check_not_from_peer(self, weight: Tensor) -> None:
+        """In a single process, the gradient comes from outside the modules, as from a loss that applies the head."""
+        may_be_from_peer = dist.is_initialized() and dist.get_world_size() > 1
+        if may_be_from_peer and (weight not in self._output_layer or not all(self._observed.values())):
             raise UserError(
-                f"got {pattern!r} in the optimizer's `exclude`, which matches no parameter, expected the name of a"
-                f" parameter or module, such as {examples}; * stands for any characters"
+                f"got a gradient for {self.names[weight]}, which no forward pass of this process has used, expected all"
+                " processes to see whether it is a hidden matrix, because their weights would otherwise drift apart;"
+                f" list it in `{self._prefix}include` if it is one, and else in `{self._prefix}exclude`"
             )
-        excluded_params.update(named_parameters[name] for name in matching_names)
-    return excluded_params
+
+    def _close_if_done(self) -> None:
+        if self._watch is not None and self.undecided.isdisjoint(self._awaited):
+            self._close()
+
+    def _close(self) -> None:
+        for weight in list(self.undecided):
+            self._decide(weight, self._is_declared_hidden(weight))
+        if self._watch is not None:
+            self._watch.close()
+        self._watch = None
+        _watching.discard(self)
+
+
+def _unwrap(model: nn.Module) -> nn.Module:
+    while isinstance(model, DistributedDataParallel) or hasattr(model, "_orig_mod"):
+        model = next(model.children())
+    return model
+
+
+def _matrices(parameters: Iterable[Tensor]) -> list[Tensor]:
+    """Leave out vectors, also those that have the shape of a matrix, such as the lengths of weight normalization."""
+    return [one for one in parameters if one.is_floating_point() and sum(size > 1 for size in one.shape) >= 2]
+
+
+def _weights_of(model: nn.Module, classes: tuple[type[nn.Module], ...], recurse: bool = False) -> set[Tensor]:
+    modules = [module for module in model.modules() if isinstance(module, classes)]
+    return {weight for module in modules for weight in (module.parameters() if recurse else own_parameters(module))}
+
+
+def _unnumbered(name: str) -> str:
+    return re.sub(r"\b\d+\b", "", name)
+
+
+def _match_parameters(models: Sequence[nn.Module], patterns: Sequence[str], option: str) -> set[Tensor]:
+    """Return the parameters that match a pattern, directly or through a parent module, with or without wrappers."""
+    named = [pair for model in models for pair in model.named_parameters(remove_duplicate=False)]
+    named += [
+        (without_compile_wrappers(name), parameter)
+        for model in models
+        for name, parameter in _unwrap(model).named_parameters(remove_duplicate=False)
+    ]
+    matched: set[Tensor] = set()
+    for pattern in [patterns] if isinstance(patterns, str) else patterns:
+        found = [one for name, one in named if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
+        if not found:
+            examples = ", ".join(repr(name) for name, _ in named[-3:])
+            raise UserError(
+                f"got {pattern!r} in `{option}`, which matches no parameter, expected the name of a parameter or"
+                f" module, such as {examples}; * stands for any characters"
+            )
+        matched.update(found)
+    return matched

@@ -7,29 +7,30 @@ and only one batch is copied at a time. Any other optimizer may couple its tenso
 
 import functools
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+import logging
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import LBFGS, SGD, Adadelta, Adagrad, Adamax, Optimizer, RMSprop
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.gossip.weights.hidden_matrices import hidden_weights
+from gosgd.gossip.weights.hidden_matrices import HiddenMatrices
 from gosgd.gossip.weights.learning_rate_scaling import StepArguments, find_closure
 from gosgd.gossip.weights.optimizer_hooks import run_eagerly
-from gosgd.gossip.weights.orthogonalization import batch_by_shape, make_orthogonal
+from gosgd.gossip.weights.orthogonalization import batch_by_shape, make_orthogonal, split_batch
 from gosgd.gossip.weights.sharded_replicas import is_sharded
 from gosgd.utils.errors import UserError
 
-__all__ = ["is_orthogonalized", "orthogonalize"]
+__all__ = ["is_orthogonalized", "orthogonal_share", "orthogonalize", "orthogonalize_as"]
 
 ParamGroup = dict[str, Any]
 
+_log = logging.getLogger("gosgd")
 _SMALL_MODEL_ELEMENTS = 1 << 18
 """Up to this many hidden weights, the number of operations matters more than their memory, so batches are not split."""
 _BATCHES_PER_MODEL = 12
@@ -39,7 +40,13 @@ _ADD_DECAY_TO_GRADIENT = (Adadelta, Adagrad, Adamax, RMSprop)
 _hooks: WeakKeyDictionary[Optimizer, _StepHooks] = WeakKeyDictionary()
 
 
-def orthogonalize(model: nn.Module | Sequence[nn.Module], optimizer: Optimizer | Sequence[Optimizer]) -> None:
+def orthogonalize(
+    model: nn.Module | Sequence[nn.Module],
+    optimizer: Optimizer | Sequence[Optimizer],
+    *,
+    include: Sequence[str] = (),
+    exclude: Sequence[str] = (),
+) -> None:
     """Orthogonalize the update of each hidden weight matrix in every later `optimizer.step()`.
 
     This is `train.orthogonalize` for a script. Call it before the first step, either before or after `gosgd.attach`, or
@@ -49,51 +56,83 @@ def orthogonalize(model: nn.Module | Sequence[nn.Module], optimizer: Optimizer |
         W ← (1 − λ) · W + c · O(U)
 
     O(U) sets all singular values of U to about 1, as Muon does. The factor c keeps the progress along U, but limits the
-    norm to twice that of U. Convolution kernels and LoRA factors count as matrices. Embeddings, the output layer,
-    biases and normalization layers keep their updates.
+    norm to twice that of U. Convolution kernels, LoRA factors and each expert of a stack count as matrices.
+    Embeddings, output heads, biases and normalization layers keep their updates. The heads are found in the first
+    forward pass.
 
     Args:
         model: the model, or a list of models.
         optimizer: the optimizer, or a list of them. For a wrapper such as SAM, this applies to its base optimizer.
+        include: glob patterns of additional parameters or modules to orthogonalize.
+        exclude: glob patterns of parameters or modules that keep their updates.
 
     Raises:
-        UserError: the optimizers have no hidden matrix of the model, one is L-BFGS, or the model is sharded or lazy.
+        UserError: the optimizers have no hidden matrix of the model, one is L-BFGS, the model is sharded or lazy, or a
+            pattern matches nothing.
     """
+    orthogonalize_as("", model, optimizer, include, exclude)
+
+
+def orthogonalize_as(
+    prefix: str,
+    model: nn.Module | Sequence[nn.Module],
+    optimizer: Optimizer | Sequence[Optimizer],
+    include: Sequence[str],
+    exclude: Sequence[str],
+) -> None:
+    """`orthogonalize`, for a caller whose options `include` and `exclude` have a prefix."""
     models = [model] if isinstance(model, nn.Module) else model
-    matrices = {matrix for one in models for matrix in _find_matrices(one)}
+    for one_model in models:
+        _check_model(one_model)
+    selections = HiddenMatrices.of_models(models, include, exclude, prefix)
     given = optimizer if isinstance(optimizer, Sequence) else [optimizer]
     optimizers = [base for one in given for base in _base_optimizers(one)]
-    if not any(tensor in matrices for one in optimizers for group in one.param_groups for tensor in group["params"]):
+    trained = _parameters(optimizers)
+    if any(is_sharded(weight) for selection in selections for weight in selection.selected):
+        raise UserError(
+            "orthogonalize: got a sharded model, expected whole matrices in each process; use gosgd.MuonAdamW, which"
+            " supports FSDP2"
+        )
+    if not any(selection.may_select(tensor) for selection in selections for tensor in trained):
         raise UserError(
             "orthogonalize: got an optimizer without hidden weight matrices of the model, expected it to train a"
             " linear, convolutional, attention or recurrent layer before the output layer; do not orthogonalize this"
             " training"
         )
     _install_ordering_hook()
+    for selection in selections:
+        selection.watch(trained)
     for one in optimizers:
         if one not in _hooks:
             _hooks[one] = _StepHooks(one)
-        _hooks[one].matrices |= matrices
+        _hooks[one].selections += selections
 
 
 def is_orthogonalized(optimizer: Optimizer) -> bool:
     return optimizer in _hooks
 
 
-def _find_matrices(model: nn.Module) -> list[Tensor]:
-    """Return the hidden weights with several rows and columns, including frozen ones, which may be trained later."""
+def orthogonal_share(optimizers: Collection[Optimizer]) -> float | None:
+    """Return the share of the trained weights that get orthogonal updates, or None if no optimizer makes any."""
+    groups = [group for one in optimizers for group in one.param_groups if group.get("muon")]
+    hooks = [_hooks[one] for one in optimizers if one in _hooks]
+    if not groups and not hooks:
+        return None
+    covered = {weight for group in groups for weight in group["params"]}
+    covered.update(*(selection.selected for one in hooks for selection in one.selections))
+    trained = {tensor for tensor in _parameters(optimizers) if tensor.requires_grad}
+    return sum(map(torch.numel, covered & trained)) / max(1, sum(map(torch.numel, trained)))
+
+
+def _parameters(optimizers: Iterable[Optimizer]) -> set[Tensor]:
+    return {tensor for one in optimizers for group in one.param_groups for tensor in group["params"]}
+
+
+def _check_model(model: nn.Module) -> None:
     if not isinstance(model, nn.Module):
         raise UserError(f"orthogonalize: got the model {type(model).__name__}, expected a Module or a list of them")
     if any(map(is_lazy, model.parameters())):
         raise UserError("orthogonalize: got lazy parameters, expected their shapes; run a forward pass first")
-    bare_model = model.module if isinstance(model, DistributedDataParallel) else model
-    weights = hidden_weights(bare_model, include_frozen=True).values()
-    if any(map(is_sharded, weights)):
-        raise UserError(
-            "orthogonalize: got a sharded model, expected whole matrices in each process; use gosgd.MuonAdamW, which"
-            " supports FSDP2"
-        )
-    return [weight for weight in weights if 1 < len(weight) < weight.numel()]
 
 
 def _base_optimizers(optimizer: Optimizer) -> list[Optimizer]:
@@ -121,7 +160,7 @@ def _install_ordering_hook() -> None:
 
 
 class _Snapshot(NamedTuple):
-    """Matrices of one shape and parameter group, and their values [N, rows, columns] before the update."""
+    """Weights of one shape and parameter group, and their matrices [N, rows, columns] before the update."""
 
     matrices: list[Tensor]
     before: Tensor
@@ -132,7 +171,9 @@ class _StepHooks:
     """The hooks of one optimizer. They hold no reference to it, so that it can be garbage-collected."""
 
     def __init__(self, optimizer: Optimizer) -> None:
-        self.matrices: set[Tensor] = set()
+        self.selections: list[HiddenMatrices] = []
+        self.shapes: dict[Tensor, tuple[int, int]] = {}  # of the matrices in each selected weight
+        self._revisions: list[int] | None = None
         self._snapshots: list[_Snapshot] = []
         self._withheld_gradients: dict[Tensor, Tensor | None] = {}
         # Unlike the hooks of an exchange, these are part of the update, so a CUDA graph must capture them.
@@ -143,6 +184,22 @@ class _StepHooks:
         """Other hooks merge messages, scale the learning rate and send the weights. None of that is an update."""
         _move_hook(self._pre_hook, last=True)
         _move_hook(self._post_hook, last=False)
+
+    def _select(self, optimizer: Optimizer) -> bool:
+        """Take the latest forward passes into account, and return whether that has changed the selection."""
+        for selection in self.selections:
+            selection.update()
+        revisions = [selection.revision for selection in self.selections]
+        if revisions == self._revisions:
+            return False
+        shapes = {weight: one.matrix_shape(weight) for one in self.selections for weight in one.selected}
+        shapes = {weight: shape for weight, shape in shapes.items() if min(shape) > 1}
+        has_changed = self._revisions is None or set(shapes) != set(self.shapes)
+        self._revisions, self.shapes = revisions, shapes
+        if has_changed:
+            share = orthogonal_share([optimizer]) or 0
+            _log.info("orthogonalize: %.1f%% of the trained weights get orthogonal updates", 100 * share)
+        return has_changed
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StepArguments | None:
         # Hooks run twice if a subclass calls super().step(), and torch skips the post-hook after an exception.
@@ -155,30 +212,48 @@ class _StepHooks:
             with torch.enable_grad():
                 loss = closure()
             closure = lambda: loss  # noqa: E731
-        elif closure is not None:
+        self._select(optimizer)
+        decays = [
+            _decay_of_step(optimizer, group) if self._trained(group) or closure else 0.0
+            for group in optimizer.param_groups
+        ]
+        if closure is not None and not is_torch_step:
             closure = functools.partial(_run_closure, self._snapshots, closure)
-
-        num_elements = sum(matrix.numel() for matrix in self.matrices if matrix.requires_grad)
-        is_large = num_elements > _SMALL_MODEL_ELEMENTS
-        batch_elements = num_elements // _BATCHES_PER_MODEL if is_large else _SMALL_MODEL_ELEMENTS
-        with torch.no_grad():
-            for group, batch, decay in self._batches(optimizer, batch_elements):
-                if is_large and is_torch_step:
-                    self._update_early(optimizer, plain_step, group, _Snapshot(batch, _stack(batch), decay))
-                else:
-                    self._snapshots.append(_Snapshot(batch, _stack(batch), decay))
+            closure = functools.partial(self._reselect_after, optimizer, decays, closure)
+        self._begin_updates(optimizer, decays, plain_step if is_torch_step else None)
         if closure is None:
             return None
         return ((args[0], closure, *args[2:]), kwargs) if len(args) > 1 else (args, kwargs | {"closure": closure})
 
-    def _batches(
-        self, optimizer: Optimizer, batch_elements: int
-    ) -> Iterator[tuple[ParamGroup, list[Tensor], float | Tensor]]:
-        for group in optimizer.param_groups:
-            trained = [tensor for tensor in group["params"] if tensor.requires_grad and tensor in self.matrices]
-            if trained and not group.get("muon"):  # Muon's updates are already orthogonal
-                decay = _decay_of_step(optimizer, group)
-                yield from ((group, batch, decay) for batch in batch_by_shape(trained, batch_elements))
+    @torch.no_grad()
+    def _begin_updates(
+        self, optimizer: Optimizer, decays: list[float | Tensor], torch_step: Callable[[Optimizer], Any] | None
+    ) -> None:
+        num_elements = sum(weight.numel() for weight in self.shapes if weight.requires_grad)
+        is_large = num_elements > _SMALL_MODEL_ELEMENTS
+        batch_elements = num_elements // _BATCHES_PER_MODEL if is_large else _SMALL_MODEL_ELEMENTS
+        for group, decay in zip(optimizer.param_groups, decays, strict=True):
+            trained = self._trained(group)
+            for shape in dict.fromkeys(self.shapes[weight] for weight in trained):
+                for batch in batch_by_shape((one for one in trained if self.shapes[one] == shape), batch_elements):
+                    if is_large and torch_step is not None:
+                        self._update_early(optimizer, torch_step, group, _Snapshot(batch, _stack(batch, shape), decay))
+                    else:
+                        self._snapshots.append(_Snapshot(batch, _stack(batch, shape), decay))
+
+    def _trained(self, group: ParamGroup) -> list[Tensor]:
+        if group.get("muon"):  # Muon's updates are already orthogonal
+            return []
+        return [tensor for tensor in group["params"] if tensor.requires_grad and tensor in self.shapes]
+
+    def _reselect_after(
+        self, optimizer: Optimizer, decays: list[float | Tensor], closure: Callable[..., Any], *args: Any, **kwargs: Any
+    ) -> Any:
+        loss = closure(*args, **kwargs)
+        if self._select(optimizer):
+            self._snapshots = []
+            self._begin_updates(optimizer, decays, None)
+        return loss
 
     def _update_early(
         self, optimizer: Optimizer, plain_step: Callable[[Optimizer], Any], group: ParamGroup, snapshot: _Snapshot
@@ -203,11 +278,11 @@ class _StepHooks:
 
 def _run_closure(snapshots: list[_Snapshot], closure: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Leave out what the closure does to the weights: its first forward pass may load those of other workers."""
-    for snapshot in snapshots:
-        snapshot.before.sub_(_stack(snapshot.matrices))
+    for matrices, before, _ in snapshots:
+        before.sub_(_stack(matrices, before.shape[1:]))
     loss = closure(*args, **kwargs)
-    for snapshot in snapshots:
-        snapshot.before.add_(_stack(snapshot.matrices))
+    for matrices, before, _ in snapshots:
+        before.add_(_stack(matrices, before.shape[1:]))
     return loss
 
 
@@ -233,17 +308,18 @@ def _decay_of_step(optimizer: Optimizer, group: ParamGroup) -> float | Tensor:
     return decay
 
 
-def _stack(weights: list[Tensor]) -> Tensor:
-    return torch.stack([weight.detach().flatten(1) for weight in weights])
+def _stack(weights: list[Tensor], shape: Sequence[int]) -> Tensor:
+    return torch.cat([weight.detach().reshape(-1, *shape) for weight in weights])
 
 
 @torch.no_grad()
 def _replace_updates(snapshot: _Snapshot) -> None:
     matrices, before, decay = snapshot
-    updates = _stack(matrices).to(torch.promote_types(before.dtype, torch.float32)).sub_(before)
+    updates = _stack(matrices, before.shape[1:]).to(torch.promote_types(before.dtype, torch.float32)).sub_(before)
     # A matrix has not decayed if it had no gradient, or if GradScaler skipped the step. Only the device knows that.
     rates = torch.linalg.matrix_norm(updates, keepdim=True).sign_().mul_(decay)
-    make_orthogonal(updates.addcmul_(before, rates))
+    for part in split_batch(updates.addcmul_(before, rates)):
+        make_orthogonal(part)
     updates.addcmul_(before, rates, value=-1).add_(before)
-    for matrix, values in zip(matrices, updates, strict=True):
+    for matrix, values in zip(matrices, updates.chunk(len(matrices)), strict=True):
         matrix.copy_(values.view(matrix.shape))

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-__all__ = ["batch_by_shape", "iteration_dtype", "make_orthogonal", "orthogonalize"]
+__all__ = ["batch_by_shape", "iteration_dtype", "make_orthogonal", "orthogonalize", "split_batch"]
 
 _A, _B, _C = 3.4445, -4.7750, 2.0315  # coefficients of Muon's quintic Newton-Schulz polynomial
 _NEWTON_SCHULZ_STEPS = 5
@@ -53,6 +53,11 @@ def iteration_dtype(device: torch.device) -> torch.dtype:
     if device.type == "cuda" and torch.cuda.get_device_properties(device).major >= 8:
         return torch.bfloat16
     return torch.float32
+
+
+def split_batch(matrices: Tensor) -> tuple[Tensor, ...]:
+    """Split a batch [N, rows, columns] into views, because a single stack of experts can exceed the batch size."""
+    return matrices.split(max(1, _BATCH_ELEMENTS // max(1, matrices.shape[1:].numel())))
 
 
 def batch_by_shape(matrices: Iterable[Tensor], max_elements: int = _BATCH_ELEMENTS) -> Iterator[list[Tensor]]:

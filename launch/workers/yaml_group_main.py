@@ -7,6 +7,7 @@ from typing import NoReturn
 
 from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.hidden_matrices import selection_of_run
 from gosgd.launch.errors import DONE, FAILED_CHECK
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.workers.group_processes import run_in_group
@@ -29,7 +30,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
         directory = RunDirectory(Path(config_path).parent)
         job.checks.allow(run.run.allow)
         try:
-            with protect_loader_workers():
+            with protect_loader_workers(), selection_of_run(directory.first_version()):
                 if run.train.replicate > 1 and run.loop is None:
                     run_ddp_follower(run, directory, job)
                 else:

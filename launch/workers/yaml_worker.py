@@ -14,6 +14,7 @@ from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.hidden_matrices import selection_of_run
 from gosgd.launch.diagnosis.reporter import Reporter
 from gosgd.launch.errors import (
     CHECKPOINT_FAILED,
@@ -148,7 +149,11 @@ def _train(
     if is_simulated := run.simulate is not None:
         use_batch_scheduling()
     try:
-        with group_processes(run.train.processes, job, child_command, is_simulated) as job, protect_loader_workers():
+        with (
+            group_processes(run.train.processes, job, child_command, is_simulated) as job,
+            protect_loader_workers(),
+            selection_of_run(directory.first_version()),
+        ):
             reporter = start_reporter(job)
             worker = create_worker(run, directory, job, resume)
             completed = worker.work()

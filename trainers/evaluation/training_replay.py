@@ -11,6 +11,7 @@ import torch
 from gosgd.gossip.analysis.replay import Array, Replay, Trace, WeightsByRow, read_traces
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods import METHODS
+from gosgd.gossip.weights.hidden_matrices import selection_of_run
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
@@ -52,7 +53,8 @@ def replay(directory: RunDirectory) -> Replay:
         )
     if steps := directory.read_environment().get("steps"):  # deriving steps from epochs would need all workers' data
         run = run.model_copy(update={"train": run.train.model_copy(update={"steps": steps, "epochs": None})})
-    return _replay_by_retraining(run, traces, directory.path)
+    with selection_of_run(directory.first_version()):
+        return _replay_by_retraining(run, traces, directory.path)
 
 
 def _replay_by_retraining(run: RunConfig, traces: list[Trace], run_path: Path) -> Replay:

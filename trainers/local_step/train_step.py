@@ -17,7 +17,8 @@ from gosgd.configs.user_components import import_object
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
-from gosgd.gossip.weights.orthogonal_updates import orthogonalize
+from gosgd.gossip.weights.hidden_matrices import observe_eagerly
+from gosgd.gossip.weights.orthogonal_updates import orthogonal_share
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.layer_selection import eval_mode
@@ -37,6 +38,7 @@ from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim import learning_rate_schedule, optimizers
 from gosgd.trainers.optim.learning_rate_schedule import LearningRateScheduler
+from gosgd.trainers.optim.orthogonal_setup import orthogonalize_if_set
 from gosgd.trainers.optim.parameter_patterns import freeze, freeze_batch_norm
 from gosgd.trainers.optim.unfrozen_layers import UnfrozenLayers
 from gosgd.trainers.run_data import load_run_data, stored_encoding
@@ -101,8 +103,7 @@ class LocalTrainer(TrainingState):
         self.optimizer = optimizers.build(
             run.optimizer, param_groups if regularizer_parameters else param_groups[0]["params"], bare_model
         )
-        if run.train.orthogonalize:
-            orthogonalize(bare_model, self.optimizer)
+        orthogonalize_if_set(run.train, [bare_model], [self.optimizer])
         self.optimizer_name = getattr(run.optimizer, "name", type(run.optimizer).__name__)
         self._unfrozen_layers = UnfrozenLayers(run.optimizer, self.optimizer, bare_model)
         self._wrapped_model = model
@@ -138,6 +139,10 @@ class LocalTrainer(TrainingState):
     @property
     def current_lr(self) -> Any:
         return self.optimizer.param_groups[0]["lr"]
+
+    @property
+    def orthogonal_share(self) -> float | None:
+        return orthogonal_share([self.optimizer])
 
     def seek(self, global_step: int) -> None:
         self.batches.join(global_step * self.run.train.grad_accum_steps)
@@ -230,6 +235,8 @@ class LocalTrainer(TrainingState):
             batch = map_tensors(channels_last, batch)
         if self._is_compilation_pending:
             self._is_compilation_pending = False
+            with self._precision.forward():
+                observe_eagerly(self.bare_model, lambda: self.task.forward(self.bare_model, batch))
             log_compilation_start("the model")
         self._set_regularizer_masks(batch)
         with self.profile.range("forward"):

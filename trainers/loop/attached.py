@@ -20,7 +20,6 @@ from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.simulation.central_all_reduce import central_average_hook
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.weights.optimizer_hooks import run_eagerly
-from gosgd.gossip.weights.orthogonal_updates import orthogonalize
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.tensor_pieces import digest
 from gosgd.gossip.weights.weight_checks import check_optimizer_precision
@@ -38,6 +37,7 @@ from gosgd.trainers.loop.evaluator import DeriveMetrics, LoopEvaluator, check_ar
 from gosgd.trainers.loop.gradient_sync import GradientSync
 from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids
 from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
+from gosgd.trainers.optim.orthogonal_setup import orthogonalize_if_set
 from gosgd.trainers.shared_batches import pool_batches
 from gosgd.trainers.torch_settings.rng_state import seed_process
 from gosgd.trainers.worker.services import WorkerServices
@@ -126,8 +126,8 @@ class AttachedLoop:
             [*regularizers, *objects.values()],
             tree_leaves(epoch_schedulers),
         )
-        if run.train.orthogonalize:  # each model has its own output layer
-            orthogonalize([one for one in tree_leaves(modules) if one not in regularizers], self._optimizers.all)
+        models = [one for one in tree_leaves(modules) if one not in regularizers]
+        orthogonalize_if_set(run.train, models, self._optimizers.all)
         if context.directory.first_version() >= _CHECKS_PRECISION_SINCE:
             check_optimizer_precision(self._optimizers.all, context.job.checks)
         profile = create_profiler(run, context.directory, context.job)

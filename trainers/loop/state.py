@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
+from gosgd.gossip.weights.orthogonal_updates import orthogonal_share
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import to_tree
 from gosgd.regularizers import Regularizer
@@ -104,6 +105,10 @@ class LoopTrainingState(TrainingState):
     def current_lr(self) -> float | None:
         lr = self.optimizers.all[0].param_groups[0].get("lr")
         return None if lr is None else float(lr)
+
+    @property
+    def orthogonal_share(self) -> float | None:
+        return orthogonal_share(self.optimizers.all)
 
     def log(self, values: Mapping[str, Any]) -> None:
         for name, value in values.items():

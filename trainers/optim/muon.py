@@ -1,6 +1,5 @@
 """One optimizer that applies Muon to the hidden layers' weight matrices and AdamW to all other parameters."""
 
-import logging
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
@@ -11,9 +10,11 @@ from torch.optim import Optimizer
 from torch.optim.adamw import adamw
 
 from gosgd.configs.schema_base import Field
-from gosgd.gossip.weights.hidden_matrices import hidden_matrices
-from gosgd.gossip.weights.orthogonalization import batch_by_shape, iteration_dtype, orthogonalize
+from gosgd.gossip.weights.hidden_matrices import HiddenMatrices
+from gosgd.gossip.weights.optimizer_hooks import run_eagerly
+from gosgd.gossip.weights.orthogonalization import batch_by_shape, iteration_dtype, orthogonalize, split_batch
 from gosgd.gossip.weights.sharded_replicas import is_sharded, local_part, shard_like
+from gosgd.trainers.optim.muon_groups import MuonGroups, split_muon_group
 from gosgd.trainers.optim.optimizers import (
     OPTIMIZERS,
     AdamWConfig,
@@ -23,7 +24,6 @@ from gosgd.trainers.optim.optimizers import (
 )
 from gosgd.utils.errors import UserError
 
-_log = logging.getLogger("gosgd")
 _ADAMW_RMS = 0.2
 """Typical root mean square of an AdamW update at a learning rate of 1. Muon's updates are scaled to match it."""
 
@@ -38,7 +38,9 @@ class MuonAdamW(Optimizer):
         W ← (1 − lr · weight_decay) · W − lr · 0.2 · √max(rows, columns) · O
 
     This update has about the size of AdamW's (Liu et al. 2025), so both parts share `lr` and `weight_decay`.
-    AdamW updates the embeddings, the output layer, convolutions, LoRA factors, biases and normalization layers.
+    Each expert of a stack [experts, rows, columns] is a matrix of its own. AdamW updates the embeddings, the output
+    heads, convolutions, LoRA factors, biases and normalization layers. The heads are found in the first forward pass,
+    so the first step may move parameters between the groups.
 
     Args:
         model: the model (call `fully_shard` first if you use FSDP2), or a list of parameter groups in which
@@ -50,12 +52,15 @@ class MuonAdamW(Optimizer):
         decay: parameters with weight decay: `all`, or only `weights`, which have two or more dimensions.
         momentum: decay of Muon's moving average M.
         adamw_lr_factor: learning rate multiplier for the parameters that AdamW updates.
+        include: glob patterns of additional parameters or modules whose matrices Muon updates.
         exclude: glob patterns of additional parameters or modules to update with AdamW instead of Muon, such as
             `blocks.0`.
 
     Raises:
-        UserError: an option is out of range, a name in `exclude` matches nothing, or no parameter is trained.
+        UserError: an option is out of range, a pattern matches nothing, or no parameter is trained.
     """
+
+    _groups: MuonGroups | None = None
 
     def __init__(
         self,
@@ -68,6 +73,7 @@ class MuonAdamW(Optimizer):
         decay: Literal["all", "weights"] = "all",
         momentum: float = 0.95,
         adamw_lr_factor: float = 1.0,
+        include: Sequence[str] = (),
         exclude: Sequence[str] = (),
     ) -> None:
         hyperparameters = {"lr": lr, "eps": eps, "weight_decay": weight_decay, "adamw_lr_factor": adamw_lr_factor}
@@ -75,22 +81,48 @@ class MuonAdamW(Optimizer):
         _check_option_range(1, {"betas[0]": betas[0], "betas[1]": betas[1], "momentum": momentum})
         if decay not in ("all", "weights"):
             raise UserError(f"got decay={decay!r}, expected 'all' or 'weights'")
-        groups = parameter_groups(_resolve_param_groups(model, exclude), weight_decay, decay)
+        if isinstance(model, nn.Module):
+            (selection,) = HiddenMatrices.of_models([model], include, exclude)
+            groups = split_muon_group([{"params": list(model.parameters())}], selection)
+        else:
+            selection, groups = None, _checked_groups(model, include or exclude)
+        groups = parameter_groups(groups, weight_decay, decay)
         fused = supports_fused_kernels(groups, sharded=True)
         super().__init__(
             groups, {**hyperparameters, "betas": betas, "momentum": momentum, "muon": False, "fused": fused}
         )
         # With this flag, GradScaler lets `step` skip overflowed updates, which avoids a GPU sync.
         self._step_supports_amp_scaling = fused
+        if selection is not None:
+            self.follow(selection, exclude)
+
+    def follow(self, selection: HiddenMatrices, exclude: Sequence[str]) -> None:
+        """Move parameters between Muon and AdamW as forward passes show their roles. Call this before any step."""
+        self._groups = MuonGroups(self, selection, exclude)
+
+    def match_groups(self, state_dict: dict[str, Any]) -> None:
+        """Assign the parameters to Muon and AdamW as in a saved state, so that it can be loaded."""
+        if self._groups is not None:
+            self._groups.match(self, state_dict)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state, and keep its selection of the parameters that Muon updates."""
+        self.match_groups(state_dict)
+        super().load_state_dict(state_dict)
+        if self._groups is not None:
+            self._groups.keep_trained(self)
 
     def add_param_group(self, param_group: ParamGroup) -> None:
         """Add parameters for AdamW, or for Muon if the group has `"muon": True`."""
         super().add_param_group(param_group)
         new_group = self.param_groups[-1]
-        invalid_shapes = [tuple(parameter.shape) for parameter in new_group["params"] if parameter.ndim != 2]
+        invalid_shapes = [tuple(parameter.shape) for parameter in new_group["params"] if parameter.ndim not in (2, 3)]
         if new_group["muon"] and invalid_shapes:
             self.param_groups.pop()
-            raise UserError(f"got a parameter of shape {invalid_shapes[0]} in a group for Muon, expected only matrices")
+            raise UserError(
+                f"got a parameter of shape {invalid_shapes[0]} in a group for Muon, expected only matrices and stacks"
+                " of them"
+            )
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -99,6 +131,8 @@ class MuonAdamW(Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+        if self._groups is not None and not self._groups.is_final:
+            run_eagerly(self._groups.update)(self)
         grad_scale, found_inf = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)  # set by GradScaler
         for group in self.param_groups:
             parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
@@ -119,13 +153,15 @@ class MuonAdamW(Optimizer):
             directions = [
                 self._nesterov_direction(matrix, group["momentum"], scale, found_inf).to(dtype) for matrix in batch
             ]
-            updates = orthogonalize(torch.stack([_full_tensor(direction) for direction in directions]))
+            updates = torch.stack([_full_tensor(direction) for direction in directions])
+            for part in split_batch(updates.flatten(0, -3)):
+                part.copy_(orthogonalize(part))
             decay_rate = group["lr"] * group["weight_decay"]
             if found_inf is not None:
                 is_finite = found_inf.to(updates.device) == 0
                 updates = updates * is_finite
                 decay_rate = decay_rate * is_finite
-            step_size = group["lr"] * _ADAMW_RMS * math.sqrt(max(batch[0].shape))
+            step_size = group["lr"] * _ADAMW_RMS * math.sqrt(max(batch[0].shape[-2:]))
             for matrix, update in zip(batch, updates, strict=True):
                 local_part(matrix).mul_(1 - decay_rate).sub_(local_part(shard_like(matrix, update)), alpha=step_size)
 
@@ -194,38 +230,18 @@ def _check_option_range(limit: float, options: dict[str, float]) -> None:
             raise UserError(f"got {name}={value}, expected 0 <= {name} < {limit}")
 
 
-def _resolve_param_groups(model: nn.Module | Sequence[ParamGroup], exclude: Sequence[str]) -> list[ParamGroup]:
-    """Build parameter groups from a model, or validate groups that the user passed."""
-    if isinstance(model, nn.Module):
-        patterns = [exclude] if isinstance(exclude, str) else exclude
-        return _split_muon_group([{"params": list(model.parameters())}], model, patterns)
-    groups = list(model)
+def _checked_groups(given: Sequence[ParamGroup], patterns: Sequence[str]) -> list[ParamGroup]:
+    groups = list(given)
     if not all(isinstance(group, dict) for group in groups):
         raise UserError(
             "got parameters, expected the model, so that Muon can find its hidden layers; pass `model` instead of"
             " `model.parameters()`"
         )
-    if exclude:
+    if patterns:
         raise UserError(
-            f"exclude={exclude!r} needs parameter names, which parameter groups do not have; pass the model instead"
+            f"{patterns!r} needs parameter names, which parameter groups do not have; pass the model instead"
         )
     return groups
-
-
-def _split_muon_group(groups: list[ParamGroup], model: nn.Module, exclude: Sequence[str]) -> list[ParamGroup]:
-    """Move the model's hidden weight matrices into a new first parameter group for Muon, and log the split."""
-    named_matrices = hidden_matrices(model, exclude)
-    matrices = set(named_matrices.values())
-    adamw_groups = [
-        group | {"params": [tensor for tensor in group["params"] if tensor not in matrices]} for group in groups
-    ]
-    adamw_parameters = [parameter for group in adamw_groups for parameter in group["params"] if parameter.requires_grad]
-    _log.log(
-        logging.INFO if named_matrices else logging.WARNING,
-        f"muon: Muon updates {len(named_matrices)} hidden matrices with {sum(map(torch.numel, matrices)):,}"
-        f" parameters, AdamW {len(adamw_parameters)} tensors with {sum(map(torch.numel, adamw_parameters)):,}",
-    )
-    return [{"params": list(named_matrices.values()), "muon": True, "selected": list(named_matrices)}, *adamw_groups]
 
 
 class MuonConfig(AdamWConfig):
@@ -236,6 +252,7 @@ class MuonConfig(AdamWConfig):
     Args:
         momentum: decay of Muon's moving average of the gradient.
         adamw_lr_factor: learning rate multiplier for the parameters that AdamW updates.
+        include: glob patterns of additional parameters or modules whose matrices Muon updates.
         exclude: glob patterns of additional parameters or modules to update with AdamW instead of Muon, such as
             `blocks.0`.
     """
@@ -243,10 +260,18 @@ class MuonConfig(AdamWConfig):
     name: Literal["muon"] = "muon"  # type: ignore[assignment]
     momentum: float = Field(0.95, ge=0, lt=1)
     adamw_lr_factor: float = Field(1.0, ge=0)
+    include: list[str] = Field([])
     exclude: list[str] = Field([])
 
     def split(self, groups: list[ParamGroup], model: nn.Module) -> list[ParamGroup]:
-        return _split_muon_group(groups, model, self.exclude)
+        return split_muon_group(groups, self._selection(model))
+
+    def connect(self, optimizer: Optimizer, model: nn.Module) -> None:
+        assert isinstance(optimizer, MuonAdamW)
+        optimizer.follow(self._selection(model), self.exclude)
+
+    def _selection(self, model: nn.Module) -> HiddenMatrices:
+        return HiddenMatrices.of_models([model], self.include, self.exclude, "optimizer.")[0]
 
 
 @OPTIMIZERS.register(MuonConfig)

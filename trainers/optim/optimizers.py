@@ -27,7 +27,7 @@ from gosgd.utils.module_names import without_compile_wrappers
 from gosgd.utils.patches import patch
 
 ParamGroup = dict[str, Any]
-_GLOBAL_ONLY_OPTIONS = ("name", "schedule", "groups", "exclude")
+_GLOBAL_ONLY_OPTIONS = ("name", "schedule", "groups", "include", "exclude")
 
 
 class CustomOptimizer(Custom):
@@ -105,6 +105,9 @@ class OptimizerConfig(Config):
     def split(self, groups: list[ParamGroup], model: nn.Module) -> list[ParamGroup]:
         """Hook for optimizers such as Muon to regroup parameters by layer type. Returns `groups` by default."""
         return groups
+
+    def connect(self, optimizer: Optimizer, model: nn.Module) -> None:
+        """Hook for an optimizer that has been built for a model. Does nothing by default."""
 
 
 def _check_option_names(group: GroupOptions, valid_names: Iterable[str], prefix: str = "") -> None:
@@ -254,7 +257,10 @@ def build(
         config = config.model_copy(update={"lr": fine_tuning_rate(model)})
     if isinstance(config, OptimizerConfig):
         groups = configured_groups(config, parameters, model)
-        return init_momentum_buffers(OPTIMIZERS.get(config.name)(config, groups))
+        optimizer = OPTIMIZERS.get(config.name)(config, groups)
+        if model is not None:
+            config.connect(optimizer, model)
+        return init_momentum_buffers(optimizer)
     pattern_groups = config.parse_pattern_groups() if isinstance(config, CustomOptimizer) else []
     if pattern_groups and model is not None:
         parameters = _split_by_patterns(_as_groups(parameters), model, pattern_groups, GroupOptions.options)
@@ -387,6 +393,8 @@ def restore(
     Returns:
         False, without restoring anything, if the saved parameter groups do not match.
     """
+    if hasattr(optimizer, "match_groups"):  # Muon finds its matrices only in the first forward pass
+        optimizer.match_groups(saved_state)
     if _param_group_layout(saved_state) != _param_group_layout(optimizer.state_dict()):
         return False
     with keep_addresses(optimizer):

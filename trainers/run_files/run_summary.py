@@ -62,6 +62,7 @@ class RunSummary(TypedDict):
     missing_workers: NotRequired[list[int]]  # ranks whose last weights the final model lacks
     repaired_workers: NotRequired[list[int]]  # ranks whose last weights it has from their checkpoints
     allowed: NotRequired[list[str]]  # the checks that the user has turned off
+    orthogonal_share: NotRequired[float]  # of the trained weights, with Muon or `orthogonalize`
     best: NotRequired[dict[str, Any] | None]
     patience: NotRequired[int | None]
     stopped_early: NotRequired[bool]

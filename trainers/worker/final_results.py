@@ -121,6 +121,8 @@ class FinalResults:
             self._consensus_log.write(exchange.job_step, curve_metrics, consensus, mass_audit)
         if self._trainer.epoch_steps:
             summary["epochs"] = summary["steps"] / self._trainer.epoch_steps
+        if (share := self._trainer.orthogonal_share) is not None:
+            summary["orthogonal_share"] = share
         SimulatedTimeRecorder(exchange, self._directory).add_to_summary(summary)
         add_time_breakdown(summary, exchange, self._directory, self._options.stop == "each")
         if self._consensus_log.weights_sent_bytes is not None:

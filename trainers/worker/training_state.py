@@ -56,6 +56,11 @@ class TrainingState(ABC):
     @abstractmethod
     def current_lr(self) -> Any: ...
 
+    @property
+    @abstractmethod
+    def orthogonal_share(self) -> float | None:
+        """The share of the trained weights that get orthogonal updates; None without Muon and `orthogonalize`."""
+
     @abstractmethod
     def figures(self) -> dict[str, Any]:
         """Return the mean metrics and the count of `samples` (None if unknown) since the last call."""

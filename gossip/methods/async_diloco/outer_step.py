@@ -22,8 +22,8 @@ from torch import Tensor
 
 from gosgd.gossip.methods.async_diloco.host_vector import HostVector
 from gosgd.gossip.methods.async_diloco.packets import Matrix
+from gosgd.gossip.weights.declared_layers import hidden_weights
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.gossip.weights.hidden_matrices import hidden_weights
 from gosgd.gossip.weights.orthogonalization import make_orthogonal
 
 

@@ -208,6 +208,7 @@ def test_hidden_matrix_in_parameter_group_still_uses_muon():
         (["head.weight", "head.bias"], 0.1, False),
         (["body.weight"], 0.2, True),
         (["body.bias"], 0.2, False),
+        ([], 0.1, True),  # for the head, in case a forward pass shows that it is hidden
     ]
 
 

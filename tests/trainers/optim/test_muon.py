@@ -12,7 +12,6 @@ import gosgd
 from gosgd import MuonAdamW
 from gosgd.configs import load
 from gosgd.gossip.weights import orthogonalization
-from gosgd.gossip.weights.hidden_matrices import hidden_matrices
 from gosgd.launch.jobs.memory_check import _optimizer_state_bytes
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.models.gpt import Gpt, GptConfig
@@ -26,6 +25,12 @@ BLOCK = ["attention.input", "attention.output", "mlp.input", "mlp.output"]
 def small_gpt():
     torch.manual_seed(0)
     return Gpt(GptConfig(layers=2, heads=2, width=16), context=4, vocabulary=11)
+
+
+def hidden_matrices(model, exclude=()):
+    """Return what Muon would update before it has seen a forward pass."""
+    groups = MuonAdamW(model, exclude=exclude).param_groups
+    return {name: model.get_parameter(name) for group in groups if group["muon"] for name in group["selected"]}
 
 
 def set_gradients(model, step, factor=1.0):
@@ -88,7 +93,9 @@ def test_muon_selects_only_transformer_block_matrices_of_gpt(caplog):
     assert list(hidden_matrices(model, ["blocks.0", "*.attention", "*.input.weight"])) == ["blocks.1.mlp.output.weight"]
     with caplog.at_level(logging.INFO, "gosgd"):
         MuonAdamW(model)
-    assert caplog.messages == ["muon: Muon updates 8 hidden matrices with 6,144 parameters, AdamW 20 tensors with 688"]
+    assert caplog.messages[-1] == (
+        "muon: Muon updates 8 hidden matrices with 6,144 parameters (89.9%), AdamW 20 tensors with 688"
+    )
 
 
 def test_muon_excludes_convolutions_adapters_frozen_weights_and_output_layer():
@@ -97,7 +104,7 @@ def test_muon_excludes_convolutions_adapters_frozen_weights_and_output_layer():
         "attention": nn.MultiheadAttention(4, 1),
         "recurrent": nn.GRU(4, 4),
         "frozen": nn.Linear(4, 4).requires_grad_(False),
-        "lora_A": nn.Linear(4, 1),
+        "lora_A": nn.Linear(4, 2),
         "head": nn.Linear(4, 2),
         "embedding": nn.Embedding(3, 4),
     }

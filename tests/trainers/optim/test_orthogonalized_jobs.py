@@ -1,6 +1,7 @@
 """`train.orthogonalize` in the built-in trainer and in a loop, against one process that uses the SVD."""
 
 import json
+import shlex
 from functools import partial
 from pathlib import Path
 
@@ -118,3 +119,38 @@ def test_job_is_rejected_before_anything_is_written(setting, message, capfd):
     assert main(["train", "built_in.yaml", "run.dir=run", setting]) == 2
     assert message in capfd.readouterr().err
     assert not Path("run").exists()
+
+
+HEAD_FIRST = (
+    "model={name: 'support.architectures:job_model'}",
+    "data={name: 'support.architectures:datasets', batch_size: 4}",
+)
+ALL_WEIGHTS = 2 * (8 * 8 + 8) + 8 * 3 + 3
+
+
+@pytest.mark.parametrize(
+    ("settings", "covered"),
+    [
+        ("optimizer.name=muon train.orthogonalize=false", 128),
+        nightly("train.orthogonalize_exclude=[a]", 64),
+        nightly("optimizer.name=muon train.orthogonalize=false train.shard=2", 128),
+        nightly("optimizer='{name: muon, groups: [{match: a.*, lr: 0.1}]}' train.replicate=2", 128),
+        nightly("train.compile=true", 128),
+    ],
+)
+def test_summary_gives_the_share_of_a_model_whose_head_is_declared_first(settings, covered):
+    settings = *HEAD_FIRST, *shlex.split(settings), "--resume=auto"
+    for steps in 2, 4:
+        train("run", *settings, f"train.steps={steps}", job="built_in.yaml")
+        assert summary("run")["orthogonal_share"] == covered / ALL_WEIGHTS
+    logs = "".join(path.read_text() for path in Path("run/logs").rglob("*") if path.is_file())
+    assert f"{covered / ALL_WEIGHTS:.1%}" in logs and "different optimizer" not in logs
+
+
+def test_a_run_of_format_14_keeps_the_last_declared_layer_as_its_output():
+    settings = *HEAD_FIRST, "--resume=auto"
+    train("run", *settings, "train.steps=1", job="built_in.yaml")
+    environment = Path("run/env.json")
+    environment.write_text(json.dumps(json.loads(environment.read_text()) | {"first_format_version": 14}))
+    train("run", *settings, "train.steps=2", job="built_in.yaml")
+    assert summary("run")["orthogonal_share"] == (8 * 8 + 8 * 3) / ALL_WEIGHTS

@@ -34,6 +34,7 @@ from gosgd.gossip.communication.network import LOOPBACK, bind_gloo, bind_nccl
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.communication.transports.cuda_ipc import use_host_memory
 from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.hidden_matrices import selection_of_run
 from gosgd.launch.diagnosis.tracebacks import format_user_frames, format_user_traceback
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, print_message
 from gosgd.launch.process_setup import exit_on_signals
@@ -88,7 +89,8 @@ def _work(directory: RunDirectory, job: Job) -> int:
     SignalHandlers(worker.marks, run.run.grace_s).install_for_plain_script()
     patch_transformers()
     patch_lightning()
-    code = _run_script(run.script, worker, reporter)
+    with selection_of_run(directory.first_version()):
+        code = _run_script(run.script, worker, reporter)
     reporter.close(has_failed=code != DONE)
     worker.leave(has_failed=code != DONE)
     return code
