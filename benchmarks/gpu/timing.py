@@ -1,6 +1,7 @@
 """Times variants of some work in turns. They live in several processes, which compile at the same time."""
 
 import os
+import threading
 import time
 import traceback
 from collections import defaultdict
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch.profiler import ProfilerActivity, profile
+from tqdm import tqdm
 
 from benchmarks.gpu.results import FAILED, MEASURED, MET, MISSED, NOT_MEASURED, Results
 from gosgd.launch.errors import RunFailedError
@@ -93,6 +95,7 @@ class VariantProcess:
     def __init__(self, rank: int, setup: Setup, log: Path) -> None:
         self._setup = setup
         self._variants: Variants = {}
+        tqdm.set_lock(threading.RLock())  # the compiler's progress bar would leave a semaphore behind
         with log.open("w") as file:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)
