@@ -298,6 +298,17 @@ def test_disconnected_worker_is_dropped_after_grace_period_and_can_rejoin(cluste
     assert not first.leave(only_last=True)
 
 
+def test_background_pushes_apply_exactly_once_despite_dropped_connections(cluster, caplog):
+    chance, outcomes = random.Random(3), []
+    [worker] = cluster(1, again=lambda: chance.randrange(4 * D, 4 * D * 10)).joined(1)
+    for _ in range(30):
+        worker.finish_flush()
+        worker.buffer.fill_(1.0)
+        worker.start_flush(1.0, 1.0, lambda: None, lambda: outcomes.append(True), lambda: outcomes.append(False))
+    assert set(worker.peek().tolist()) == {30.0} and outcomes == [True] * 30
+    assert "reconnected" in caplog.text
+
+
 def test_worker_still_joining_at_startup_deadline_is_not_dropped(cluster):
     job = cluster(2)
     job.server._deadline, job.server._restarts = 0.0, False
