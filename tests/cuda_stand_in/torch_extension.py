@@ -8,7 +8,7 @@ import _cuda_stand_in as native
 
 _NOT_CALLERS = ("/torch/", "/cuda_stand_in/", "contextlib", "<frozen")
 _CALLERS = 3
-_NCCL_VERSION = 2 << 32 | 27 << 16 | 5
+_NCCL_VERSION = 2 << 32 | 32 << 16 | 3
 
 
 def install(extension):
@@ -34,7 +34,7 @@ def _functions(extension):
         "maybeExchangeDevice": lambda index: exchange_device(index),  # Dynamo needs a distinct function object
         "canDeviceAccessPeer": lambda one, other: one != other and "STANDIN_NO_PEERS" not in os.environ,
         "getArchFlags": lambda: "sm_70 sm_80 sm_90 sm_120 compute_120",
-        "getCompiledVersion": lambda: 12080,
+        "getCompiledVersion": lambda: 13020,
         "getCurrentStream": lambda index: _ids_of(extension._accelerator_getStream(index)),
         "getCurrentRawStream": lambda index: extension._accelerator_getStream(index).stream_id,
         "getDefaultStream": lambda index: (0, *_ids_of(extension._accelerator_getStream(index))[1:]),

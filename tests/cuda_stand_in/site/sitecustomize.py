@@ -35,3 +35,4 @@ class _Finder:
 if "STANDIN_GPUS" in os.environ:
     sys.meta_path.insert(0, _Finder())
     sys.modules["triton"] = None  # its kernels need a real GPU, so it counts as not installed
+    os.environ["UCX_MODULES"] = "^cuda"  # NIXL's UCX would take the emulator for NVIDIA's driver
