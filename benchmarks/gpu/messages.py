@@ -31,7 +31,6 @@ def gossip(name: str, setup: Setup) -> Variants:
 
     def write_and_merge() -> None:
         messages[0].write()
-        exchange.finish_copies()
         messages[1].merge()
         messages.reverse()
         exchange.payload.monitor.end_step()
