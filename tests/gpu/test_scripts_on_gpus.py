@@ -208,3 +208,9 @@ def test_nccl_connection_failure_ends_job_with_original_message(job):
     job.under_gosgd("train.py", code=1, STANDIN_NCCL_FAILS_ON="1")
     assert "Error while creating shared memory segment" in job.output
     assert len(job.log.events("communicator")) <= 3
+
+
+@pytest.mark.gpu(devices=3)
+def test_subgroup_that_connects_lazily_uses_the_gpus_of_its_ranks(job):
+    job.under_gosgd("lazy_subgroup.py", "--restarts 0", ranks=3)
+    assert [job.result(rank) for rank in range(3)] == [0, -12, -12]

@@ -61,6 +61,8 @@ def plain_group(
         gpu = device_id or torch.device("cuda", local_rank % torch.cuda.device_count())
         backend = create_nccl_backend(PrefixStore("nccl", store), rank, size, nccl_options, gpu)
         group._register_backend(torch.device("cuda"), kinds.NCCL, backend)
+        if getattr(nccl_options, "lazy_init", False):  # registering has bound it to the GPU with the index `rank`
+            backend.bound_device_id = gpu
     else:
         group._register_backend(torch.device("cuda"), kinds.GLOO, backend)
     # launch/diagnosis reads the group's name and members from the flight recorder.
