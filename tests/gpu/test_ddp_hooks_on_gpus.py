@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.loop_jobs import assert_same_weights, train, weights, write_jobs
+from support.commands import main
+from support.gpus import gosgd_with_forks
+from support.loop_jobs import assert_same_weights, weights, write_jobs
 
 pytestmark = pytest.mark.gpu
 NIGHTLY_HOOKS = [pytest.param(hook, marks=pytest.mark.nightly) for hook in ("bfloat16", "float16", "powersgd")]
@@ -14,6 +16,10 @@ NIGHTLY_HOOKS = [pytest.param(hook, marks=pytest.mark.nightly) for hook in ("bfl
 def jobs_in_working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_jobs(tmp_path)
+
+
+def train(run, *arguments):
+    assert main(["train", "loop.yaml", f"run.dir={run}", *arguments], gosgd_with_forks) == 0
 
 
 @pytest.mark.parametrize("hook", ["{name: powersgd, rank: 1}", *NIGHTLY_HOOKS])

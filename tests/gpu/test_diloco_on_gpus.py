@@ -27,7 +27,7 @@ def train(name, given):
     if name in ("parts", "undisturbed"):  # NCCL can deadlock unless peers launch on all communicators in one order
         calls = [[], [], [], []]
         for event in log.events("nccl"):
-            calls[int(event.device)].append(event.detail.split()[0].replace("recv", "send"))
+            calls[int(event.device)].append(event.detail.split()[0])
         assert calls[:2] == calls[2:]
     return Path(name)
 

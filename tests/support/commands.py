@@ -50,9 +50,9 @@ def environment() -> dict[str, str]:
     return os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), *stand_in])}
 
 
-def main(arguments: Sequence[str]) -> int:
+def main(arguments: Sequence[str], program: Callable[[Sequence[str]], int] = gosgd) -> int:
     """Run `gosgd` in the current directory, print its output, and return its exit code."""
-    with Command(Path.cwd(), arguments, environment()) as process:
+    with Command(Path.cwd(), arguments, environment(), program) as process:
         try:
             code = process.wait()
         finally:
