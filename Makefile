@@ -34,8 +34,9 @@ PYTEST := -m pytest --processes=4
 # Only test-all runs the tests with the marker `nightly`.
 IN_CI := and not nightly
 
+# TESTS holds additional arguments for pytest, such as a folder.
 test: $(VENV)/.dev
-	$(BIN)/python $(PYTEST) -m 'not slow $(IN_CI)' $(SELECTION)
+	$(BIN)/python $(PYTEST) -m 'not slow $(IN_CI)' $(SELECTION) $(TESTS)
 
 test-slow: $(VENV)/.dev
 	$(BIN)/python $(PYTEST) -m 'slow $(IN_CI)' --durations 10 $(SELECTION)

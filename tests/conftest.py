@@ -44,7 +44,7 @@ for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
 
 HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
-pytest_plugins = ["support.parallel"]
+pytest_plugins = ["support.parallel", "support.skipped_tests"]
 MODULES = ("benchmarks", "configs", "docs", "gosgd", "gossip", "launch", "regularizers", "tests", "trainers")
 LONGEST_FIRST = (
     "benchmarks",

@@ -33,6 +33,21 @@ def test_the_outcome_of_each_fork_decides_the_exit_code(tmp_path, statement, cod
     assert expected in done.stdout
 
 
+def test_the_list_of_skipped_tests_selects_them_in_another_environment(tmp_path):
+    skip = "os.environ.get('HAS_SOFTWARE') or pytest.skip(allow_module_level=True)"
+    (tmp_path / "test_module.py").write_text(f"import os, pytest\n{skip}\ndef test(): pass\n")
+    (tmp_path / "test_function.py").write_text(f"import os, pytest\ndef test(): {skip}\ndef test_other(): pass\n")
+    variables = os.environ | {"PYTHONPATH": str(Path(__file__).parent), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    plugins = ["-p", "support.parallel", "-p", "support.skipped_tests", "--processes=2", "--basetemp=temporary"]
+
+    def run(argument, **changes):
+        command = [sys.executable, "-m", "pytest", *plugins, argument]
+        return subprocess.run(command, cwd=tmp_path, env=variables | changes, capture_output=True, text=True).stdout
+
+    assert "1 passed, 2 skipped" in run("--list-skipped=build/skipped")
+    assert " 2 passed in " in run("@build/skipped", HAS_SOFTWARE="1")
+
+
 def test_a_fork_can_train_after_this_process_has_traced_and_trained():
     with FakeTensorMode():
         pass
