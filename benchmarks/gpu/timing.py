@@ -92,7 +92,8 @@ def _logged_errors() -> Iterator[None]:
 class VariantProcess:
     """Holds the variants of one builder."""
 
-    def __init__(self, rank: int, setup: Setup, log: Path) -> None:
+    def __init__(self, rank: int, setup: Setup, log: Path, variables: Mapping[str, str]) -> None:
+        os.environ |= variables  # the fork server may be older than they are
         self._setup = setup
         self._variants: Variants = {}
         tqdm.set_lock(threading.RLock())  # the compiler's progress bar would leave a semaphore behind
@@ -148,7 +149,10 @@ class Measurement:
 
     def __init__(self, name: str, part: TimedPart, setup: Setup, logs: Path, deadline: float) -> None:
         self._part = part._replace(rounds=2, calls=1) if setup.quick else part
-        self._pools = {key: WorkerPool(1, VariantProcess, setup, logs / f"{name}_{key}.log") for key in part.builders}
+        self._pools = {
+            key: WorkerPool(1, VariantProcess, setup, logs / f"{name}_{key}.log", dict(os.environ))
+            for key in part.builders
+        }
         self._problems: dict[str, dict[str, str]] = {}
         self._threads = ThreadPoolExecutor(len(self._pools))
         self._preparations = {

@@ -91,6 +91,13 @@ def test_a_variant_that_fails_or_is_unavailable_loses_only_its_own_rows(tmp_path
     assert "ValueError: no kernel" in (tmp_path / "part_broken.log").read_text()
 
 
+def test_every_format_of_messages_is_timed(tmp_path):
+    gpu.main(["--parts", "messages", "--quick", "--device=cpu", f"--out={tmp_path}"])
+    rows = stored_rows(tmp_path)
+    assert all(min(rows[f"write and merge, {name}"]["values"]) > 0 for name in ("modulo", "int8", "sign", "exact copy"))
+    assert rows["modulo / torchft"]["status"] == "not measured"
+
+
 def test_the_commands_of_the_readme_get_its_files(tmp_path):
     commands = {command.name: command for command in jobs.readme_commands(tmp_path, quick=False)}
     assert commands["gosgd train digits --workers 4"].arguments[1:] == [
