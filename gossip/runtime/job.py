@@ -45,7 +45,7 @@ from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard
 from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import warn_if_torch_is_untested
-from gosgd.utils.srun import adopt_srun_task, srun_tasks
+from gosgd.utils.launcher_variables import join_launcher, srun_tasks, whole_number
 
 SHM_DIR_ENV = "GOSGD_JOB"
 """Environment variable in which the launcher passes the path of the shared-memory directory to its workers."""
@@ -115,12 +115,10 @@ class Job:
         """
         if _job_factories and shard is None:
             return _job_factories[-1]()
-        if not dist.is_initialized() or dist.get_world_size() == srun_tasks():  # a task may spawn its own processes
-            adopt_srun_task()
+        has_own_group = dist.is_initialized() and dist.get_world_size() != srun_tasks()  # a task may spawn processes
+        if not has_own_group or os.environ.get("WORLD_SIZE"):
+            join_launcher()
         rank, workers = _env_int("RANK", 0), _env_int("WORLD_SIZE", 1)
-        joined_later = SHM_DIR_ENV in os.environ and rank >= workers > 0  # this worker was added to a running job
-        if not (joined_later or 0 <= rank < workers):
-            raise UserError(f"got RANK={rank} and WORLD_SIZE={workers}, expected 0 <= RANK < WORLD_SIZE")
         num_shards = shard.count if shard else 1
         local_rank, replicas = _env_int("LOCAL_RANK", rank) // num_shards, workers // num_shards
         if SHM_DIR_ENV in os.environ:
@@ -266,11 +264,8 @@ def _open_file_store(path: Path) -> Store:
 
 
 def _env_int(name: str, default: int) -> int:
-    text = os.environ.get(name, str(default))
-    try:
-        return int(text)
-    except ValueError:
-        raise UserError(f"got {name}={text!r} in the environment, expected a whole number") from None
+    value = whole_number(name)
+    return default if value is None else value
 
 
 def _key_prefix(shard: Shard | None) -> str:

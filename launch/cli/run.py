@@ -34,7 +34,7 @@ from gosgd.launch.cli.torchrun_options import TorchrunOptions, add_torchrun_opti
 from gosgd.launch.process_setup import is_child_of_torchrun
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 from gosgd.utils.errors import UserError
-from gosgd.utils.srun import check_single_task
+from gosgd.utils.launcher_variables import check_single_task
 
 if TYPE_CHECKING:
     from gosgd.extras.run.launcher.script_program import ScriptProgram

@@ -24,7 +24,7 @@ from gosgd.launch.cli.place_options import add_join_and_listen, launch_target_fr
 from gosgd.launch.process_setup import is_worker
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 from gosgd.utils.errors import UserError
-from gosgd.utils.srun import adopt_srun_task
+from gosgd.utils.launcher_variables import join_launcher
 
 if TYPE_CHECKING:
     from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
@@ -72,7 +72,7 @@ def run(args: Namespace) -> int:
         return host_list.run(args.hosts, args.config, args.overrides, args.workers, args.resume, args.run)
     if args.print_config or args.dry_run:
         return _print_config_or_plan(args, target)
-    adopt_srun_task()
+    join_launcher(is_command=True, own_workers=args.workers)
     if is_worker():
         if args.join is not None or str(args.workers or os.environ["WORLD_SIZE"]) != os.environ["WORLD_SIZE"]:
             raise UserError(

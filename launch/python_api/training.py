@@ -21,7 +21,7 @@ from gosgd.launch.python_api.plain_config import serialize_overrides, to_yaml_va
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.trainers.evaluation.stored_run import Run, open_run
 from gosgd.utils.errors import UserError
-from gosgd.utils.srun import check_single_task
+from gosgd.utils.launcher_variables import check_single_task, join_launcher
 
 _CONFIG_FILE = "config.yaml"
 
@@ -49,7 +49,7 @@ def train(
         RunFailedError: the job has failed, or a signal to its processes has stopped it.
         KeyboardInterrupt: on Ctrl-C, after the workers have saved a checkpoint and exited. A second Ctrl-C kills them.
     """
-    _check_caller()
+    _check_caller(workers)
     if workers is not None and not isinstance(workers, numbers.Integral):
         raise UserError(f"workers: got {workers!r}, expected an integer")
     if not isinstance(resume, str | os.PathLike):
@@ -78,7 +78,7 @@ def train(
     return open_run(outcome.directory)
 
 
-def _check_caller() -> None:
+def _check_caller(workers: int | None) -> None:
     if CALLER_PID_ENV in os.environ:
         raise UserError(
             "gosgd.train() was called again when the job's processes imported your module; put the call under `if"
@@ -90,6 +90,7 @@ def _check_caller() -> None:
             " python, or use gosgd.attach()"
         )
     check_single_task("gosgd.train()", "use --ntasks=1, or `srun gosgd train`")
+    join_launcher(is_command=True, own_workers=workers)
 
 
 def _config_source(config: Any, folder: Path, store: ObjectStore) -> str:

@@ -32,7 +32,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
-from gosgd.utils.srun import SEPARATE_JOBS_HINT, srun_tasks
+from gosgd.utils.launcher_variables import SEPARATE_JOBS_HINT, srun_tasks
 
 _JOB_INFO_KEY = "proposal"  # store key for rank 0's job config, or for its error message if validation failed
 _REJECTION_KEY = "objection"  # store key for the first error from any host; holds "" if all hosts accept the job

@@ -172,7 +172,7 @@ def test_tasks_with_different_arguments_are_rejected_unless_they_are_separate_jo
 
 def test_only_the_tasks_of_a_step_count_as_workers(slurm, job):
     """Steps and batch scripts inherit the variables of the interactive shell that starts them."""
-    count = "from gosgd.utils.srun import srun_tasks; print(srun_tasks())"
+    count = "from gosgd.utils.launcher_variables import srun_tasks; print(srun_tasks())"
     (job / "count").write_text(f'#!/bin/bash\n{sys.executable} -c "{count}" >> "$1.txt"\n')
     (job / "shell").write_text(
         """#!/bin/bash -e

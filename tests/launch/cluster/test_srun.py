@@ -6,7 +6,7 @@ import pytest
 
 import gosgd
 from gosgd.launch.cli.main import main
-from gosgd.utils.srun import adopt_srun_task
+from gosgd.utils.launcher_variables import join_launcher
 
 TASK = {
     "SLURM_JOB_ID": "7",
@@ -23,7 +23,7 @@ def adopted(variables):
     """Return the variables that gosgd adds for a task, and remove them again."""
     os.environ.update(TASK | variables)
     before = set(os.environ)
-    adopt_srun_task()
+    join_launcher()
     return {name: os.environ.pop(name) for name in set(os.environ) - before}
 
 
@@ -53,10 +53,52 @@ def test_the_exports_of_a_batch_script_are_completed(job):
 
 
 @pytest.mark.parametrize(
-    "variables", [{"TORCHELASTIC_RUN_ID": "a"}, {"GOSGD_JOB": "a"}, {"WORLD_SIZE": "1"}, {"RANK": "6"}], ids=str
+    "variables",
+    [
+        {"TORCHELASTIC_RUN_ID": "a"},
+        {"GOSGD_JOB": "a"},
+        {"WORLD_SIZE": "1"},
+        {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"},
+        {"RANK": "6", "WORLD_SIZE": "8"},
+        {"RANK": "0", "WORLD_SIZE": "8", "SLURM_PROCID": "0"},
+    ],
+    ids=str,
 )
 def test_another_numbering_of_the_workers_is_kept(job, variables):
     assert adopted(variables) == {}
+
+
+def test_an_empty_variable_counts_as_unset(job):
+    adopted({"WORLD_SIZE": ""})
+    assert os.environ.pop("WORLD_SIZE") == "4"
+
+
+@pytest.mark.parametrize(
+    ("variables", "complaint"),
+    [
+        ({"WORLD_SIZE": "2", "SLURM_NTASKS": "2", "SLURM_PROCID": "0"}, "got WORLD_SIZE=2 and no RANK"),
+        ({"RANK": "1"}, "got RANK=1 and no WORLD_SIZE"),
+        ({"OMPI_COMM_WORLD_SIZE": "2"}, "got OMPI_COMM_WORLD_SIZE=2 with no RANK and no WORLD_SIZE"),
+        (TASK | {"WORLD_SIZE": "8"}, "got no RANK and WORLD_SIZE=8 in task 3 of srun's 4"),
+        (TASK | {"WORLD_SIZE": "8", "RANK": "3"}, "got RANK=3 and WORLD_SIZE=8 in task 3"),
+        (TASK | {"WORLD_SIZE": "4", "RANK": "0"}, "expected RANK=3 and WORLD_SIZE=4"),
+        (TASK | {"WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}, "got no RANK and WORLD_SIZE=1 in task 3"),
+    ],
+)
+def test_contradictory_variables_never_mean_training_alone(job, capsys, variables, complaint):
+    os.environ.update(variables)
+    assert main(["train", "own.yaml"]) == 2
+    assert complaint in capsys.readouterr().err
+    for start in gosgd.Job.from_environment, lambda: gosgd.train("own.yaml"):
+        with pytest.raises(ValueError, match=complaint):
+            start()
+    assert not (job / "runs").exists()
+
+
+def test_a_command_is_no_worker_without_its_local_rank(job, capsys):
+    os.environ.update(RANK="0", WORLD_SIZE="2")
+    assert main(["train", "own.yaml"]) == 2
+    assert "got RANK=0 and WORLD_SIZE=2 and no LOCAL_RANK" in capsys.readouterr().err
 
 
 def test_a_task_that_cannot_find_the_first_node_does_not_train_alone(job, capsys):
