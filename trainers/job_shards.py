@@ -15,7 +15,7 @@ from gosgd.trainers.evaluation.held_out_sets import DatasetFingerprint, HeldOutS
 from gosgd.trainers.run_data import store_pooled_target_scale
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.shard_records import write_shards
-from gosgd.trainers.shared_batches import gather_epoch_lengths
+from gosgd.trainers.shared_batches import check_same_training_set, gather_epoch_lengths
 from gosgd.utils.errors import UserError
 
 _NEEDS_ALL_SETS_SINCE = 14
@@ -56,6 +56,14 @@ class JobShards:
                 " on every worker, because they split one global batch; if each worker loads its own shard, set"
                 " data.partition.name=own and exchange.method=fully_sync"
             )
+
+    def check_same_samples(self, batches: Batches) -> None:
+        """On one host, the workers read the same files, so only a user's function can give them different data."""
+        if isinstance(self._partition, OwnConfig) or not (isinstance(self._run.data, CustomData) or self._job.hosts):
+            return
+        is_divided = batches.needs_same_data or self._partition is not None or self._traits.divides_batches
+        if is_divided and (source := self._data.training_source()) is not None:
+            check_same_training_set(self._job, source)
 
     def _epoch_lengths_may_differ(self) -> bool:
         if self._partition is not None and not isinstance(self._partition, OwnConfig):

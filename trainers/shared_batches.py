@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+from typing import Any
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import REPLICA_DIR_ENV, Job
@@ -10,7 +11,13 @@ from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.batch_pool import BatchPool
 from gosgd.trainers.data.sampling.loader_position import LoaderPosition
+from gosgd.trainers.data.sampling.samples import SampleSource
+from gosgd.trainers.data.training_digest import digests_differ, training_digest
 from gosgd.utils.checks import Checks
+
+_OWN_SHARD_FIX = (
+    'if each loads its own shard, set data.partition.name=own, or pass partition={"name": "own"} to worker.batches'
+)
 
 
 def pool_batches(run: RunConfig, job: Job, generation: int, batches: Batches, index: int = 0) -> None:
@@ -54,24 +61,41 @@ def gather_epoch_lengths(
         job.checks.fail(
             "different_training_data",
             f"got epochs of {shortest:,} to {longest:,} batches across the workers, expected the same data on every"
-            " worker, because each draws only its share; if each loads its own shard, set data.partition.name=own, or"
-            ' pass partition={"name": "own"} to worker.batches',
+            f" worker, because each draws only its share; {_OWN_SHARD_FIX}",
         )
     return lengths
 
 
+def check_same_training_set(job: Job, source: SampleSource, index: int = 0) -> None:
+    """Compare a digest with those of the adjacent workers and processes. Nobody waits: the later one sees both."""
+    if job.workers == 1 and job.shard is None:
+        return
+    own = training_digest(source)
+    for other in _share(job, f"training-set-{index}", own, with_siblings=True):
+        if digests_differ(own, other):
+            job.checks.fail(
+                "different_training_data",
+                f"got different training data in worker {job.rank} and a peer ({own['exact']['size']:,} and"
+                f" {other['exact']['size']:,} samples), expected the same, because each draws only its share. The usual"
+                " cause is a random split that is drawn after seeding by rank. Workers then train on each other's"
+                " held-out samples, which different_held_out_data sees only in eval_data. Give the split a generator"
+                f" with the same seed on all workers; {_OWN_SHARD_FIX}",
+            )
+
+
 def check_stream(job: Job, position: LoaderPosition, index: int = 0, per_process: bool = False) -> None:
     """Let a stream stop the job. With `per_process`, the processes of a worker split it too."""
-
-    def share_digest(name: str, value: int) -> list[int]:
-        others = list(share_with_neighbors(job, f"{name}-{index}", value).values())
-        if per_process and job.shard is not None:
-            siblings = dataclasses.replace(job, rank=job.shard.index, hosts=None, directory=_worker_directory(job))
-            others += share_with_neighbors(siblings, f"{name}-{index}-in-{job.rank}", value).values()
-        return others
-
     position.checks = Checks(job.checks.allowed)  # which raises at once: a checkpoint would store the wrong position
-    position.share_digest = share_digest
+    position.share_digest = lambda name, value: _share(job, f"{name}-{index}", value, per_process)
+
+
+def _share(job: Job, name: str, value: Any, with_siblings: bool) -> list[Any]:
+    """Return the values that adjacent workers, and adjacent processes of this worker, have already published."""
+    others = list(share_with_neighbors(job, name, value).values())
+    if with_siblings and job.shard is not None:
+        siblings = dataclasses.replace(job, rank=job.shard.index, hosts=None, directory=_worker_directory(job))
+        others += share_with_neighbors(siblings, f"{name}-in-{job.rank}", value).values()
+    return others
 
 
 def _worker_directory(job: Job) -> ShmDirectory:

@@ -76,6 +76,7 @@ class BuiltinRunner:
         data_shards.pool_target_scale()
         batches = worker_batches(run, self.data, assembly.sampler_id, job.workers, shard.index)
         data_shards.sync_epoch_length(batches)
+        data_shards.check_same_samples(batches)
         _connect_batches(run, job, assembly.sampler_id, batches)
         profile = create_profiler(run, directory, job)
         task = tasks.build(run.task, self.data)

@@ -47,7 +47,7 @@ CHECKS = {
     " another worker.",
     "evaluation_on_training_data": "`gosgd evaluate` would split the data differently than the run did, and so score"
     " samples that the model was trained on.",
-    "different_training_data": "The workers would divide one training set among them, but theirs differ in size.",
+    "different_training_data": "The workers would divide one training set among them, but they have different ones.",
     "same_samples": "The workers of a loop compute identical gradients, so they train on the same samples.",
     "stream_position": "After a resume, an `IterableDataset` yields other samples than it did before, or a loop's own"
     " data begins again.",

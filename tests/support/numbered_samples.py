@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import Dataset, IterableDataset, random_split
 
 
 def sample(number):
@@ -46,6 +46,9 @@ class Stream(IterableDataset):
 def data(size=240, kind=""):
     if kind == "unequal":
         return Numbers(size + 40 * int(os.environ.get("RANK", 0))), Numbers(4)
+    if kind == "split by rank":
+        generator = torch.Generator().manual_seed(int(os.environ.get("RANK", 0)))
+        return tuple(random_split(Numbers(size), [0.8, 0.2], generator))
     return Stream(size, kind) if kind else Numbers(size), Numbers(4)
 
 

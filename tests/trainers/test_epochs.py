@@ -192,6 +192,17 @@ def test_workers_do_not_divide_different_data_sets(train, trainer, capfd):
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci("loop-fully_sync")
+@pytest.mark.parametrize("method", ["fully_sync", "gosgd"])
+@pytest.mark.parametrize("trainer", ["built-in", "loop"])
+def test_workers_do_not_divide_splits_that_they_have_drawn_by_rank(train, trainer, method, capfd):
+    settings = f"exchange.method={method}", "train.epochs=null", "train.steps=5", "run.allow=different_held_out_data"
+    train(trainer, *settings, code=2, kind="split by rank")
+    error = capfd.readouterr().err
+    assert "after seeding by rank" in error and "add different_training_data to run.allow" in error
+
+
+@pytest.mark.slow
 def test_a_shuffled_hugging_face_stream_resumes_with_its_buffer(train):
     need_package("datasets")
     for steps in 5, 30:

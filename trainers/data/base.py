@@ -25,6 +25,7 @@ from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationS
 from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.data.sampling.partitions import AnyPartition, IntArray
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec, Sampling
+from gosgd.trainers.data.sampling.samples import SampleSource
 from gosgd.utils.errors import UserError
 
 _SPLIT_OPTION_DESCRIPTION = (
@@ -210,6 +211,7 @@ class Batches:
 
     Attributes:
         splits_data: whether each worker draws only its share of the indices, so that all need the same data set.
+        needs_same_data: whether the workers divide the samples in any way, also by a sampler of the user.
         loader_position: checks a stream, and its resume; None for data with random access.
         open_slice_loader: returns a loader for row ranges of a batch that vary between steps, or None if unsupported.
         make_slice_iterator: like `start`, but loads only a fixed range of rows of each batch; None if unsupported.
@@ -225,6 +227,7 @@ class Batches:
         is_indexed: bool = False,
     ) -> None:
         self.splits_data = self.can_pool = is_indexed and reader.sampling == "once"
+        self.needs_same_data = is_indexed and reader.sampling != "independent"
         self.loader_position: LoaderPosition | None = None
         self.batch_size = batch_size
         self.open_slice_loader: Callable[[], BatchSliceLoader | None] = lambda: None
@@ -455,6 +458,10 @@ class Data(ABC):
 
     def train_size(self) -> int | None:
         """Return the number of training samples. The default, None, means that the dataset has no random access."""
+        return None
+
+    def training_source(self) -> SampleSource | None:
+        """Return the training samples, for comparing them with other workers'. None means that they have no index."""
         return None
 
     def train_labels(self) -> IntArray | None:

@@ -136,6 +136,9 @@ class MapStyleData(Data):
     def train_size(self) -> int:
         return len(self._train)
 
+    def training_source(self) -> SampleSource:
+        return self._train
+
     def train_labels(self) -> IntArray | None:
         labels = class_labels(self._train)
         return None if labels is None else labels.cpu().numpy()

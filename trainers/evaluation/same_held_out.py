@@ -1,14 +1,13 @@
 """Stops a job whose workers should hold the same held-out set, but do not. Its metrics would cover only one of them."""
 
-import math
 from typing import Any, Protocol
 
 import torch
-from torch import Tensor
 
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.gathering import share_with_neighbors
 from gosgd.trainers.data.batch import tensors_of
+from gosgd.trainers.data.sample_sketch import Sketch, sketch, sketches_differ
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
 
 _TOLERANCE = 1e-4
@@ -28,7 +27,7 @@ def check_same_held_out(job: Job, data: HeldOutSet, fix: str) -> None:
     if job.workers == 1 or (size := data.test_size()) is None:  # a stream may yield the same samples in another order
         return
     with temporary_seed(0, data.device):
-        own: dict[str, Any] = {"size": size, "tensors": [_sketch(tensor) for tensor in tensors_of(data.example())]}
+        own: dict[str, Any] = {"size": size, "tensors": [sketch(tensor) for tensor in tensors_of(data.example())]}
     for rank, other in share_with_neighbors(job, "held-out-set", own).items():
         if other["size"] != size or any(map(_differ, own["tensors"], other["tensors"])):
             job.checks.fail(
@@ -38,14 +37,6 @@ def check_same_held_out(job: Job, data: HeldOutSet, fix: str) -> None:
             )
 
 
-def _sketch(tensor: Tensor) -> dict[str, Any]:
-    values = tensor.detach().cpu().flatten().abs().double().nan_to_num(0.0, 0.0)
-    projection = values @ torch.arange(len(values), dtype=values.dtype, device="cpu").cos()
-    return {"rows": list(tensor.shape[:1]), "norm": values.norm().item(), "projection": projection.item()}
-
-
-def _differ(own: dict[str, Any], other: dict[str, Any]) -> bool:
-    if own["rows"] != other["rows"]:  # hosts may evaluate with different batch sizes
-        return False
-    tolerance = _TOLERANCE * max(own["norm"], other["norm"])
-    return not all(math.isclose(own[key], other[key], abs_tol=tolerance) for key in ("norm", "projection"))
+def _differ(own: Sketch, other: Sketch) -> bool:
+    # Hosts may evaluate with different batch sizes.
+    return own["rows"] == other["rows"] and sketches_differ(own, other, _TOLERANCE)

@@ -21,6 +21,7 @@ from gosgd.trainers.data.batch import is_on_cpu, supports_pinned_memory, to_devi
 from gosgd.trainers.data.custom.custom_dataloader import (
     draws_whole_set,
     has_standard_sampler,
+    indexed_source,
     loader_batches,
     padded_loader,
     sampler_of,
@@ -162,6 +163,12 @@ class LoopBatches(Iterator[Any]):
             batches = self._whole_size // (self._readers * self.batch_size)
         return max(1, batches // self.options.batches_per_step)
 
+    def shared_source(self) -> DatasetSource | None:
+        """Return the samples, if all workers must have the same because they divide them."""
+        if isinstance(self.options.partition, OwnConfig) or not (self.is_partitioned or self.stream.needs_same_data):
+            return None
+        return self._whole_set if self.position is None else indexed_source(self.loader)
+
     def start(self, generation: int) -> None:
         """Call this before the first step. Each restart of a worker has its own sample order."""
         self.drawn_early |= self.samples > 0
@@ -191,7 +198,7 @@ class LoopBatches(Iterator[Any]):
 
     def _select_samples(self, spec: SamplerSpec) -> Any:
         loader, partition = self.loader, self.options.partition
-        whole_set = _RawSource(
+        self._whole_set = whole_set = _RawSource(
             loader.dataset,
             dataset_labels(loader.dataset),
             loader.collate_fn,

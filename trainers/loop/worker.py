@@ -27,7 +27,7 @@ from gosgd.trainers.loop.batches import BatchOptions, LoopBatches, as_loader, gi
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.user_state import as_stateful
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.shared_batches import check_stream, gather_epoch_lengths
+from gosgd.trainers.shared_batches import check_same_training_set, check_stream, gather_epoch_lengths
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
@@ -128,6 +128,8 @@ class Worker:
             has_own_shard = isinstance(given.partition, OwnConfig)
             lengths = gather_epoch_lengths(job, steps * per_step, batches.stream, has_own_shard, needs_all)
             batches.steps_per_epoch = round(fmean(lengths) / per_step)
+        if (source := batches.shared_source()) is not None:
+            check_same_training_set(job, source, len(created))
         created.append(batches)
         return batches
 

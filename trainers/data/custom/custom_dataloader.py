@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
+    DistributedSampler,
     IterableDataset,
     RandomSampler,
     SequentialSampler,
@@ -42,7 +43,7 @@ from gosgd.trainers.data.sampling.iterable_dataset import ShardedIterableDataset
 from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec, make_rng
-from gosgd.trainers.data.sampling.samples import as_batch
+from gosgd.trainers.data.sampling.samples import DatasetSource, as_batch
 from gosgd.trainers.data.sampling.split_sampler import SplitSampler, iterate_with_own_rng
 from gosgd.trainers.data.summary_line import name_list
 from gosgd.trainers.torch_settings.rng_state import preserve_rng_state, seed_cpu
@@ -167,6 +168,9 @@ class LoaderData(Data):
             batches.job_epoch = batches.steps_per_epoch / reader.world_size
         return batches
 
+    def training_source(self) -> DatasetSource | None:
+        return indexed_source(self._train) if self._should_shard else None
+
     def test_size(self) -> int | None:
         return sequential_size(self._test)
 
@@ -205,6 +209,17 @@ def restrict_for_evaluation(loader_copy: DataLoader[Any], most: int | None, shar
         sampler: Any = loader_copy.batch_sampler
         batches = list(BatchSampler(range(len(sampler.sampler))[:most], sampler.batch_size, sampler.drop_last))
         vars(loader_copy)["batch_sampler"] = batches[shard.of(len(batches))]
+
+
+def indexed_source(loader: DataLoader[Any]) -> DatasetSource | None:
+    """Return the samples of a loader with its own sampler, if that is known to draw them by their numbers."""
+    if not isinstance(sampler_of(loader), DistributedSampler | RandomSampler | SequentialSampler):
+        return None
+    if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
+        return None
+    return DatasetSource(
+        loader.dataset, worker_init_fn=loader.worker_init_fn, has_loader_workers=loader.num_workers > 0
+    )
 
 
 def sampler_of(loader: DataLoader[Any]) -> Any:
@@ -292,6 +307,8 @@ def loader_batches(
 
     batches = Batches(start, reader, epoch_steps, batch_size, shard[1])
     batches.splits_data = splits_sampler
+    is_split_by_user = isinstance(sampler := sampler_of(source), DistributedSampler) and sampler.num_replicas > 1
+    batches.needs_same_data = splits_sampler or is_split_by_user
     return batches
 
 
