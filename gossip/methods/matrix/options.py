@@ -101,8 +101,8 @@ class MatrixConfig(OverlappingConfig):
     """Options of `matrix`, synchronous gossip on any topology. Additional keys go to a custom topology function.
 
     Attributes:
-        schedule: the topology: a graph name such as `ring`, a `.npy` or `.csv` file of mixing matrices, an edge list,
-            or `package.module:function`; in Python also a function, an array or a networkx graph.
+        schedule: the topology: a graph name such as `ring`, a `.npy`, `.csv` or `.txt` file of mixing matrices, an
+            edge list, or `package.module:function`; in Python also a function, an array or a networkx graph.
         tau: communication period: local steps between two exchanges. With 2.5, there are two exchanges in five steps.
         rule: an update rule, as `module:Class` or as `{name: module:Class, ...}` with its options; in Python also a
             class or an instance.

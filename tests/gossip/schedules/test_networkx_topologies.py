@@ -42,6 +42,17 @@ def test_unsupported_graph_is_rejected(graph, complaint):
         ("g.edges", "% sym unweighted\n1 2 1.0\n\n0 1 1.0"),
         ("g.csv", "source,target\n1,2\n0,1\n"),
         ("g.csv", "1;2\n0;1\n"),
+        ("g.txt", "1.000e+00 2.000e+00\n0.000e+00 1.000e+00\n"),
+        ("g.csv", "1.0,2.0\n0.0,1.0\n"),
+        ("g.txt", "3\n1 2\n0 1\n"),
+        ("g.edges", "3 2\n1 2\n0 1\n"),
+        ("g.csv", "target,source\n2,1\n1,0\n"),
+        ("g.csv", "sep=;\r\nsource;target\r\n1;2\r\n0;1\r\n"),
+        ("g.csv", ",source,target,kind\n0,1,2,fibre\n1,0,1,copper\n"),
+        ("g.txt", "\tsource\ttarget\n0\t1\t2\n1\t0\t1\n"),
+        ("g.csv", ",0,1\n0,1,2\n1,0,1\n"),
+        ("g.csv", "Our links\nu,v\n1,2\n0,1\n"),
+        ("g.csv", "a,b\nb,c\n"),
         ("g.csv", 'From,To\n"New York",Paris\nParis,Rome\n'),
     ],
 )
@@ -59,9 +70,24 @@ def test_an_edge_list_is_a_schedule(tmp_path, name, text):
         ("0 1\n1 2\n2 3\n", "g.txt:3: got more than 3 nodes"),
         ("0 1\n", "2 nodes, expected 3"),
         ("0 1 0.5\n1 2 0.5\n", "edge weights"),
+        ("3 2\n1 2\n1 3\n", "g.txt:1: got '3 2', which could be an edge or the numbers of nodes and edges"),
     ],
 )
 def test_an_invalid_edge_list_is_rejected(tmp_path, text, complaint):
     (tmp_path / "g.txt").write_text(text)
     with pytest.raises(ValueError, match=complaint):
         MatrixConfig.of(schedule=tmp_path / "g.txt").check(3)
+
+
+@pytest.mark.parametrize("matrix", [[[0.9, 0.1], [0.1, 0.9]], PATH, np.full((4, 4), 0.25), np.eye(3)], ids=len)
+@pytest.mark.parametrize("number_format", ["%.18e", "%.17g"])
+def test_a_matrix_from_savetxt_is_no_edge_list(tmp_path, matrix, number_format):
+    np.savetxt(tmp_path / "k.txt", matrix, number_format)
+    np.testing.assert_allclose(MatrixConfig.of(schedule=tmp_path / "k.txt").matrix(0, len(matrix))[1:, 1:], matrix)
+
+
+@pytest.mark.parametrize(("name", "text"), [("k.txt", "0 1\n1 0\n"), ("k.csv", "0,1\n0,1\n")])
+def test_a_file_with_two_readings_is_rejected(tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+    with pytest.raises(ValueError, match="could be a mixing matrix or an edge list"):
+        MatrixConfig.of(schedule=tmp_path / name).check(2)
