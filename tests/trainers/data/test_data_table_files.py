@@ -137,6 +137,25 @@ def test_a_column_with_an_unclear_role_needs_an_answer(content, says, answer):
     assert read(content, **answer).classes == 3
 
 
+@pytest.mark.parametrize(
+    ("header", "target"),
+    [
+        ("x0,y,x1,x2", "y"),
+        ("x,y,z,kind", "kind"),
+        ("x0,x1,x2,kind", "kind"),
+        ("V1,V2,V3,V4", "V4"),
+        ("a,y,b,c", None),
+        ("a,Outcome,b,c", None),
+        ("a,true_label,b,c", None),
+        ("digit,pixel0,pixel1,pixel2", None),
+    ],
+)
+def test_the_last_column_is_the_target_only_if_no_other_suggests_itself(header, target):
+    data = read(header + "".join(f"\n{row % 2},{row % 3},{row % 4},{row % 5}" for row in range(30)))
+    checks = [getattr(warning, "check", None) for warning in data.warnings]
+    assert (checks == ["ambiguous_data"]) if target is None else (not checks and f"column '{target}'" in data.summary)
+
+
 def test_a_feature_that_happens_to_count_the_rows_is_kept():
     data = read(FRAME.assign(year=1990 + FRAME.index, label=FRAME.index % 3).to_csv(index=False))
     assert data.shape == (3,) and not data.warnings

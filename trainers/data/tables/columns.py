@@ -1,5 +1,6 @@
 """Decides which column of a table holds the classes, which ones are features, and which ones are skipped."""
 
+import re
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -24,6 +25,8 @@ from gosgd.utils.errors import UserError, clip, suggestion
 
 _ID_WORDS = ("#", "id", "idx", "index", "row", "rowid", "rownames", "no", "nr", "num", "number", "sno", "serial")
 _INDEX_NAMES = ("id", "idx", "index", "level_0", "row", "row_id", "rowid")
+_OCCASIONAL_TARGET_NAMES = ("y", "y_true", "targets", "outcome", "response", "ground_truth")
+_MIN_SERIES = 3
 # Minimum row count for detecting an ID column. With fewer rows, a real feature could look like an ID by chance.
 _MIN_ROWS_FOR_ID_CHECK = 10
 
@@ -78,6 +81,10 @@ def _default_target(file: TableFile, visible_cols: list[int], declared_cols: lis
     """Return the column with a name such as `label`, or else the last. The user has given `declared_cols` a role."""
     names = {column: normalize_name(file.title(column)) for column in _without(visible_cols, declared_cols)}
     candidates = [column for column, name in names.items() if name in TARGET_NAMES]
+    if not candidates and (series := _series_of(file, visible_cols[-1], visible_cols)):
+        others = _without(names, [*series, *_index_columns(file, None)])
+        if len(others) == 1 and _may_name_target(file, others[0]):
+            return others[0]
     if not candidates or visible_cols[-1] in candidates:
         return visible_cols[-1]
     if len(candidates) == 1 and names[candidates[0]] != "class":  # that may also be a feature, such as a ticket's class
@@ -86,6 +93,20 @@ def _default_target(file: TableFile, visible_cols: list[int], declared_cols: lis
         f"{file.path}: got no data.target, expected one, because it could be any of"
         f" {name_list([file.name(column) for column in (*candidates, visible_cols[-1])])}; set data.target"
     )
+
+
+def _may_name_target(file: TableFile, column: int) -> bool:
+    name = normalize_name(file.title(column))
+    if name == "y":  # but not a coordinate
+        return "x" not in map(normalize_name, file.names or ())
+    return name in _OCCASIONAL_TARGET_NAMES or not {"label", "target"}.isdisjoint(split_into_words(file.title(column)))
+
+
+def _series_of(file: TableFile, column: int, columns: list[int]) -> list[int]:
+    """Return the columns whose names differ from this one's only in a number, as `x0` to `x12`; [] if there are few."""
+    stems = {one: re.sub(r"\d+", "#", normalize_name(file.title(one))) for one in columns if file.names}
+    series = [one for one, stem in stems.items() if "#" in stem and stem == stems[column]]
+    return series if len(series) >= _MIN_SERIES else []
 
 
 def _row_id_columns(file: TableFile, features: list[int], target: int) -> list[int]:
@@ -314,14 +335,27 @@ def _labels_appear_first(file: TableFile, columns: Columns) -> bool:
     return is_text and all(map(is_number, other_cells))
 
 
+def _doubt_about_last_column(file: TableFile, columns: Columns) -> str | None:
+    """Return what suggests that another column is the target."""
+    features = _without(columns.features, columns.categorical)
+    if named := [file.name(column) for column in features if _may_name_target(file, column)]:
+        return f"it could also be {name_list(named)}"
+    series = _series_of(file, columns.target, [*columns.features, columns.target])
+    if series and (others := [file.name(column) for column in _without(features, series)]):
+        return f"it is numbered like {file.name(series[0])}, unlike {name_list(others)}"
+    if not columns.has_numeric_target and columns.features[0] in features and _labels_appear_first(file, columns):
+        return f"only the first, {file.name(columns.features[0])}, holds text"
+    return None
+
+
 def _add_column_warnings(file: TableFile, columns: Columns, config: TableConfig) -> None:
     if config.target is not None or normalize_name(file.title(columns.target)) in TARGET_NAMES:
         return
-    if not columns.has_numeric_target and _labels_appear_first(file, columns):
-        file.warnings.append(
-            f"{file.path}: the classes are taken from the last column, {file.name(columns.target)}, but only the"
-            f" first, {file.name(columns.features[0])}, holds text; set data.target to the column of the classes"
+    if not _may_name_target(file, columns.target) and (doubt := _doubt_about_last_column(file, columns)):
+        problem = (
+            f"{file.path}: the target is the last column, {file.name(columns.target)}, but {doubt}; set data.target"
         )
+        file.warnings.append(Violation(problem, "ambiguous_data"))
     is_long = len(file.preview) >= _MIN_ROWS_FOR_ID_CHECK
     if columns.has_numeric_target and is_long and (verb := _describe_id_column(file, columns.target)):
         problem = f"{file.path}: the last column, {file.name(columns.target)}, {verb} the rows; set data.target"

@@ -20,7 +20,7 @@ class TableConfig(DataConfig):
     target: str | int | None = Field(
         default=None,
         description="column to predict, by name or by number; -1 is the last; null: the one called `label`, `labels` or"
-        " `target`, or else the last",
+        " `target`, or `y` among numbered columns, or else the last",
     )
     target_type: Literal["classes", "numbers"] | None = Field(
         default=None,
