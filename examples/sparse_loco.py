@@ -6,7 +6,10 @@ from gosgd.gossip.rules.base import MixFunction
 
 
 class SparseLoCo(gosgd.UpdateRule):
-    """SparseLoCo (Sarfi et al. 2025): DiLoCo with decaying error feedback instead of outer momentum."""
+    """SparseLoCo (Sarfi et al. 2025): DiLoCo with decaying error feedback instead of outer momentum.
+
+    As in the authors' code, each coordinate is averaged over the workers that have sent it.
+    """
 
     blockwise = needs_equal_start = needs_master_weights = True
 
@@ -21,5 +24,14 @@ class SparseLoCo(gosgd.UpdateRule):
         error, zeros = self.decay * state["error"] + (weights - state["x"]), torch.zeros_like(weights)
         message = compressor.encode(error)
         state["error"] = error - compressor.decode(message, zeros)
-        state["x"] += self.outer_lr * mix(*message, decode=lambda *received: compressor.decode(received, zeros))
+
+        def values_and_senders(*received: torch.Tensor) -> torch.Tensor:
+            is_sent = torch.ones_like(weights)
+            if isinstance(compressor, TopK):
+                values, indices = received
+                is_sent = compressor.decode((torch.ones_like(values), indices), zeros)
+            return torch.stack([compressor.decode(received, zeros), is_sent])
+
+        mean, share_of_senders = mix(*message, decode=values_and_senders)
+        state["x"] += self.outer_lr * torch.where(share_of_senders > 0, mean / share_of_senders, 0.0)
         return state["x"]

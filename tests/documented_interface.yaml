@@ -145,7 +145,7 @@ keys:
   exchange async_diloco: bits error_feedback local orthogonalize outer_lr outer_momentum period start_timeout_s
     trace
   exchange balanced_sync: batch_size local silence_s split timeout_s trace
-  exchange diloco: alpha blocks compress evaluate local outer_lr outer_momentum overlap_steps tau timeout_s trace
+  exchange diloco: alpha blocks compress evaluate local outer_lr outer_momentum overlap_steps preset tau timeout_s trace
   exchange downpour: local n_fetch n_push server_loss snapshot_s trace
   exchange easgd: alpha beta local mode order server_loss snapshot_s tau timeout_s trace
   exchange fully_sync: compress find_unused_parameters local timeout_s trace

@@ -28,7 +28,7 @@ from gosgd.gossip.simulation.step_times import StepTimes
 _HOSTS, _MBITS, _CONTEXT = 4, 4, 8
 _SIMULATE: dict[str, Any] = {"step_time": 0.2, "jitter": 0.5, "bandwidth": f"{_MBITS}Mbit/s"}
 _TOLERANCE = 0.15
-_ROWS_ON_ALL_HOSTS = "DDP,DDP bf16,DDP PowerSGD,GoSGD,PerSyn,async_diloco"
+_ROWS_ON_ALL_HOSTS = "DDP,DDP bfloat16,DDP PowerSGD,GoSGD,PerSyn,async_diloco"
 
 
 def train(worker: Worker, paced: bool = False) -> None:
@@ -74,7 +74,7 @@ def main(arguments: list[str] | None = None) -> None:
     command.add_argument("--seeds", type=command_line.COUNT, default=3, help="default: %(default)s")
     command.add_argument("--steps", type=command_line.COUNT, default=60, help="default: %(default)s")
     command.add_argument("--methods", default=_ROWS_ON_ALL_HOSTS, help="as for gosgd compare")
-    args, machine = command_line.begin(command, arguments, seeds=1, steps=30, methods="DDP bf16,async_diloco")
+    args, machine = command_line.begin(command, arguments, seeds=1, steps=30, methods="DDP bfloat16,async_diloco")
     if reason := network_namespaces.why_none():
         command.error(reason)
     job = {

@@ -24,6 +24,9 @@ class MixFunction(Protocol):
     def in_place(self, tensor: Tensor) -> Tensor:
         """Like `mix(tensor)`, but overwrite and return the contiguous tensor, which saves one copy."""
 
+    def take_unsent(self, tensor: Tensor) -> Tensor:
+        """Move the error feedback of the last `mix` call into the tensor, by adding it in place. Return the tensor."""
+
     @property
     def compressor(self) -> Compressor | None:
         """This block's instance of `exchange.compress`, for an `exchange` that encodes its messages itself."""

@@ -24,15 +24,23 @@ class DiLoCo(UpdateRule):
     Args:
         bits: 8 or 4 quantizes the all-reduce, like `exchange.compress` but without error feedback.
         alpha: if set, y <- alpha y + (1 - alpha) x when the result arrives (Streaming DiLoCo, Douillard et al. 2025).
+        keeps_unsent: y <- x + e, where e is what `exchange.compress` has not delivered yet. The workers then train on
+            from their own progress, instead of repeating it while it waits in the error feedback.
     """
 
     blockwise = True
     needs_equal_start = True
     needs_constant_matrix = True
+    keeps_unsent = False
     merge_alpha: float | None = None  # not `alpha`, which a subclass may use for something else
 
     def __init__(
-        self, outer_lr: float = 0.7, outer_momentum: float = 0.9, bits: int | None = None, alpha: float | None = None
+        self,
+        outer_lr: float = 0.7,
+        outer_momentum: float = 0.9,
+        bits: int | None = None,
+        alpha: float | None = None,
+        keeps_unsent: bool = False,
     ) -> None:
         if not outer_lr > 0:
             raise ValueError(f"got outer_lr={outer_lr}, expected above 0")
@@ -46,6 +54,7 @@ class DiLoCo(UpdateRule):
         self.outer_lr = outer_lr
         self.outer_momentum = outer_momentum
         self.bits = bits
+        self.keeps_unsent = keeps_unsent
 
     def init(self, weights: Tensor) -> State:
         return {"x": weights, "momentum": torch.zeros_like(weights)} if self._keeps_momentum else {"x": weights}
@@ -69,7 +78,10 @@ class DiLoCo(UpdateRule):
         if self._keeps_momentum:
             state["momentum"] = mean.clone() if momentum is None else momentum.mul_(self.outer_momentum).add_(mean)
             mean.add_(state["momentum"], alpha=self.outer_momentum)
-        return global_weights.add_(mean, alpha=self.outer_lr)
+        global_weights.add_(mean, alpha=self.outer_lr)
+        if self.keeps_unsent:
+            return mix.take_unsent(mean.copy_(global_weights))
+        return global_weights
 
     def _untrained_parts(self) -> Iterator[slice]:
         start = 0

@@ -220,6 +220,11 @@ class UpdateMean(_CompressedAllReduce):
         self._monitor.observe(vector)
         super().mix(op, vector, seed)
 
+    def take_error(self, vector: Tensor) -> None:
+        """Move e into `vector`, whose owner then sends it as a part of its next update."""
+        vector.add_(self._error)
+        self._error.zero_()
+
     def _send_shard(self, codec: ShardCodec, vector: Tensor, seed: str) -> Tensor:
         values = vector[codec.span]
         error = self._error[codec.span].add_(values)

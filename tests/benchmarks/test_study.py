@@ -15,7 +15,7 @@ from gosgd.launch.cli.main import main
 STORED = [name for name in comparisons.NAMES if stored.path(name).is_file()]
 SMALL_COMPARISON = (
     *("compare", "digits", "train={steps: 4, orthogonalize: false}"),
-    *("--bandwidth=1Gbit/s", "--step-time=1s", "--workers=2", "--methods=one worker"),
+    *("--bandwidth=1Gbit/s", "--step-time=1s", "--workers=2", "--methods=one gpu"),
 )
 
 

@@ -70,6 +70,7 @@ class Worker:
 def test_representable_updates_arrive(team, case, dtypes):  # noqa: F811
     generator = np.random.default_rng(0)
     mean, offset = generator.integers(-8, 9, (2, SIZE)) * (generator.random(SIZE) < 0.2)
+    offset *= case not in ("sparse_loco", "sparse_loco-topk")  # which average only over the senders of a coordinate
     options = dict(CASES[case])
     workers = team(options.pop("method"), WORKERS, options, worker=Worker, dtypes=DTYPES[dtypes])
     for moved in workers.ask("deliver", [mean - offset, mean, mean + offset]):

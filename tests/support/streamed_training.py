@@ -125,7 +125,7 @@ def block_numbers(blocks):
 
 
 def streaming_diloco(
-    learners, block_of, buffers, steps, tau, overlap_steps=0, outer_lr=0.7, outer_momentum=0.9, alpha=None, phase=0
+    learners, block_of, buffers, steps, tau, overlap_steps=0, outer_lr=0.7, outer_momentum=0.3, alpha=None, phase=0
 ):
     """Yield the local and the global weights after each step. To get torchft's schedule, set `phase=overlap_steps`."""
     blocks = block_of.max() + 1

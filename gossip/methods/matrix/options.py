@@ -112,9 +112,8 @@ class MatrixConfig(OverlappingConfig):
     """
 
     model_config = ConfigDict(extra="allow")
-    # These options are not carried over when `exchange.method=matrix` overrides another method: `tau` for compatibility
-    # with 0.5.0, `overlap_steps` because it depends on `tau`, and `rule` because GoSGD rules use different hooks.
-    not_inherited: ClassVar[tuple[str, ...]] = ("tau", "overlap_steps", "rule")
+    # Not carried over when `exchange.method=matrix` overrides another method, because GoSGD's rules use other hooks.
+    not_inherited: ClassVar[tuple[str, ...]] = ("rule",)
     method: Literal["matrix"] = "matrix"
     schedule: Any = "ring"
     tau: int | float = Field(default=1, ge=1)

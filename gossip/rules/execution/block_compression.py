@@ -15,6 +15,7 @@ from gosgd.gossip.schedules.compressed_mixing import (
     CompressedMixing,
     CompressionContext,
     NeighbourMixing,
+    UpdateMean,
     choose_mixing,
 )
 from gosgd.utils.errors import ConfigError
@@ -77,6 +78,12 @@ class BlockCompression:
         mixing.mix(op, vector, f"{self._seed} {self._calls}")
         self._calls += 1
         self.was_used = True
+
+    def take_unsent(self, vector: Tensor) -> None:
+        """Move the error feedback of the last call into `vector`. Only the mean of all workers has any."""
+        _, mixing = self._mixings.get(f"{self._calls - 1} {UpdateMean.name}", ("", None))
+        if isinstance(mixing, UpdateMean):
+            mixing.take_error(vector)
 
     def _mixing(self, algorithm: type[CompressedMixing], vector: Tensor) -> CompressedMixing:
         key, vector_type = f"{self._calls} {algorithm.name}", f"{len(vector)} {vector.dtype}"

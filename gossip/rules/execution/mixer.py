@@ -47,6 +47,11 @@ class Mixer:
         self._check_call([tensor], None)
         return self._mix(tensor)
 
+    def take_unsent(self, tensor: Tensor) -> Tensor:
+        if self.compression is not None:
+            self.compression.take_unsent(tensor.view(-1))
+        return tensor
+
     def _mix(self, tensor: Tensor) -> Tensor:
         vector = tensor.view(-1)
         if self.compression is not None and self.compression.applies_to(vector):

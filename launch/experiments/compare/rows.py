@@ -38,7 +38,6 @@ METHOD_NAMES = {
     "p2p": "Peer-to-peer",
     "balanced_sync": "DDP (balanced)",
 }
-_SPELLINGS = {"DDP bf16": DDP_BF16, "PowerSGD": POWERSGD, "one worker": ONE_GPU}
 _POINTS_PER_CURVE = 10
 
 
@@ -50,7 +49,7 @@ def select_rows(methods: Sequence[str]) -> list[str]:
 
     rows = {method: METHOD_NAMES.get(method, method) for method in METHODS.names()}
     names = list(dict.fromkeys([DEFAULT, *DEFAULT_ROWS, THIS_JOB, *rows.values()]))
-    known = {simplified(word): name for word, name in (rows | _SPELLINGS | {name: name for name in names}).items()}
+    known = {simplified(word): name for word, name in (rows | {name: name for name in names}).items()}
     for name in methods:
         if simplified(name) not in known:
             raise UserError(f"--methods: got {name}{suggestion(name, names)}, expected some of {', '.join(names)}")

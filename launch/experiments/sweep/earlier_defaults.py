@@ -19,6 +19,7 @@ from gosgd.utils.errors import ConfigError
 _CHANGED_DEFAULTS = {
     13: ("train.sampling", "train.epochs", "train.keep_encoding", "data.index", "data.target"),
     14: ("data.held_out",),
+    15: ("exchange.preset",),
 }
 """The keys whose default, or whose value in a recipe, has changed with each version of the run directory."""
 

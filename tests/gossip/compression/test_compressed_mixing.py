@@ -234,9 +234,10 @@ class RandomTenth(gosgd.Compressor):
 @pytest.mark.parametrize(
     ("options", "outer_lr", "outer_momentum"),
     [
-        *(({"compress": name}, 0.7, 0.9) for name in (None, "bfloat16", "int4", "int2", TopK(0.5))),
+        *(({"compress": name}, 0.7, 0.3) for name in (None, "bfloat16", "int4", "int2", TopK(0.5))),
         *(({"compress": name}, 1, 0) for name in ("sign", "topk", RandomTenth)),
         ({"outer_momentum": 0}, 0.7, 0),
+        ({"preset": "paper"}, 0.7, 0.9),
         ({"compress": "topk", "outer_lr": 0.5}, 0.5, 0),
         ({"compress": "topk", "outer_momentum": 0.5}, 0.7, 0.5),
     ],

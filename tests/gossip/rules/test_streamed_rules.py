@@ -1,12 +1,16 @@
 """Blockwise update rules with streaming and overlap match reference loops, and resume with blocks in flight."""
 
+import runpy
+
 import numpy as np
 import pytest
 import torch
+from support.commands import ROOT
 from support.remote_objects import RemoteError, ask_all
 from support.streamed_training import BUFFERS, Learner, StreamedWorker, block_numbers, streaming_diloco
 
 import gosgd
+from gosgd.gossip.compression.topk import TopK
 
 M = 3
 STREAMED = {"tau": 4, "blocks": 4, "overlap_steps": 3}
@@ -32,6 +36,27 @@ def expected_history(workers, steps, blocks, **options):
 def test_diloco_equals_an_independent_loop(team, case, workers):
     history = team("diloco", workers, CASES[case], worker=StreamedWorker).ask("train", 18, 0.003)
     np.testing.assert_allclose(history, expected_history(workers, 18, **CASES[case]), atol=1e-12, rtol=0)
+
+
+@pytest.mark.slow
+def test_workers_keep_what_top_k_has_not_sent_and_count_nothing_twice(team):
+    workers = team("diloco", M, STREAMED | {"compress": "topk"}, worker=StreamedWorker)
+    updates = np.array(workers.ask("drift", 12, 0.01))
+    moved = np.array(workers.ask("weights")) - Learner(0).weights()
+    np.testing.assert_allclose(moved.mean(0), updates.mean(0), atol=1e-12, rtol=0)
+    assert 0.01 < np.linalg.norm(moved - updates) / np.linalg.norm(updates) < 0.6
+
+
+def test_sparse_loco_averages_a_coordinate_over_its_senders():
+    rule = runpy.run_path(str(ROOT / "examples/sparse_loco.py"))["SparseLoCo"]()
+    weights = [torch.tensor(one) for one in ([4.0, 2.0, 0.1, 0.0], [0.0, 6.0, 0.1, -1.0])]
+    compressor = TopK(0.5)
+
+    def mix(*_, decode):
+        return sum(decode(*compressor.encode(one)) for one in weights) / 2
+
+    mix.compressor = compressor
+    assert rule.exchange(weights[0], rule.init(torch.zeros(4)), mix).tolist() == [4, 4, 0, -1]
 
 
 @pytest.mark.slow

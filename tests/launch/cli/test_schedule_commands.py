@@ -96,8 +96,9 @@ def test_job_fails_if_workers_generate_different_mixing_matrices(job, capfd):
     assert "step 0: got different matrices on the workers" in capfd.readouterr().err
 
 
-def test_switching_from_easgd_to_mixing_matrix_method_resets_sync_period_to_1():
+def test_switching_from_easgd_to_mixing_matrix_method_keeps_the_period():
     assert load("digits_easgd", [], RunConfig).config.exchange.tau > 1
     assert (
-        load("digits_easgd", ["exchange.method=matrix", "exchange.schedule=ring"], RunConfig).config.exchange.tau == 1
+        load("digits_easgd", ["exchange.method=matrix", "exchange.schedule=ring"], RunConfig).config.exchange.tau
+        == load("digits_easgd", [], RunConfig).config.exchange.tau
     )

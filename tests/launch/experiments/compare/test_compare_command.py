@@ -115,7 +115,7 @@ def summary(row):
 
 @pytest.mark.slow
 def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_the_settings_for_the_real_job(capsys):
-    words = "--methods", "ddp,ddp_bf16", "GoSGD", "loop.lr=0.1"
+    words = "--methods", "ddp,ddp_bfloat16", "GoSGD", "loop.lr=0.1"
     with start(*words) as process:
         until(Path("runs/job/DDP_seed-0/final/summary.json").exists)
         process.send_signal(signal.SIGINT)
@@ -159,7 +159,7 @@ def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_the_se
 
 @pytest.mark.slow
 def test_only_the_two_budgets_that_enclose_the_speedup_get_all_runs():
-    verdict, _, _ = compare("--methods=DDP bf16,none", "--seeds=2", "--tune", "loop.lr=0.05,0.1")
+    verdict, _, _ = compare("--methods=DDP bfloat16,none", "--seeds=2", "--tune", "loop.lr=0.05,0.1")
     best = by_name(verdict)["No communication"]
     assert not verdict["provisional"] and "provisional" not in verdict["text"][1]
     too_short, long_enough = verdict["longer_rows"]
@@ -193,7 +193,7 @@ def test_a_run_that_two_baselines_share_counts_for_both():
 
 @pytest.mark.slow
 def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
-    verdict, out, _ = compare(FAST, REAL, "loop.noise=10", "loop.lr=2", "--methods=PowerSGD,DDP,PerSyn,one worker")
+    verdict, out, _ = compare(FAST, REAL, "loop.noise=10", "loop.lr=2", "--methods=DDP PowerSGD,DDP,PerSyn,one gpu")
     assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("DDP", None, [])
     assert verdict["ties"][0] == "DDP (PowerSGD)", "its rank is so high that it compresses nothing"
     assert "so use DDP." in out and "control" not in out
@@ -228,7 +228,7 @@ def test_on_an_easy_task_a_control_ties_and_a_row_that_cannot_run_is_listed():
 @pytest.mark.slow
 def test_a_custom_rule_gets_the_steps_that_fit_and_a_fixed_schedule_is_named():
     exchange = "exchange={method: matrix, schedule: ring, rule: 'regression:Halfway'}"
-    verdict, out, _ = compare(exchange, "loop.horizon=40", "loop.divides=true", "--methods=this job,one worker,none")
+    verdict, out, _ = compare(exchange, "loop.horizon=40", "loop.divides=true", "--methods=this job,one gpu,none")
     rows = by_name(verdict)
     assert (rows["Mixing matrix"]["steps"], rows["Mixing matrix"]["simulated_seconds"]) == (8, pytest.approx(40))
     assert rows["One GPU"]["steps"] == 20, "it computes the batches of both workers"
@@ -236,8 +236,8 @@ def test_a_custom_rule_gets_the_steps_that_fit_and_a_fixed_schedule_is_named():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("methods", ["one worker", "DDP,GoSGD"])
-@pytest.mark.in_ci("one worker")
+@pytest.mark.parametrize("methods", ["one gpu", "DDP,GoSGD"])
+@pytest.mark.in_ci("one gpu")
 def test_an_open_grid_grows_until_it_encloses_the_best_value(methods):
     words = "train.steps=10", "loop.noise=2", f"--methods={methods}", "--seeds=2", "--tune", "loop.lr=1,2,..."
     verdict, out, _ = compare(*words)
@@ -272,7 +272,7 @@ def test_a_job_without_a_known_metric_is_told_what_to_add():
 
 @pytest.mark.slow
 def test_schedules_that_differ_only_halfway_are_named_and_a_changed_file_can_be_ignored():
-    words = "loop.horizon=10", "loop.divides=true", "loop.lr=0.01", "--methods=one worker,none"
+    words = "loop.horizon=10", "loop.divides=true", "loop.lr=0.01", "--methods=one gpu,none"
     verdict, out, _ = compare(*words)
     assert "does not follow total_steps: halfway" in out
     Path("regression.py").write_text(LOOP.replace("torch.randn(16, 16)", "2 * torch.randn(16, 16)"))
@@ -281,7 +281,7 @@ def test_schedules_that_differ_only_halfway_are_named_and_a_changed_file_can_be_
 
 @pytest.mark.slow
 def test_a_schedule_that_follows_total_steps_is_not_blamed_in_a_row_of_few_steps():
-    verdict, out, _ = compare("train.steps=400", "run.log_every=1", "--bandwidth=75Mbit/s", "--methods=DDP,one worker")
+    verdict, out, _ = compare("train.steps=400", "run.log_every=1", "--bandwidth=75Mbit/s", "--methods=DDP,one gpu")
     assert by_name(verdict)["DDP"]["steps"] == 7
     assert "total_steps" not in out
 
@@ -299,7 +299,7 @@ def test_where_ddp_is_useless_the_speedup_is_at_most_the_number_of_nodes(nodes, 
     """With noisy gradients and a constant learning rate, one GPU needs a larger batch, and more steps never suffice."""
     noisy = "loop.lr=1", "loop.noise=8", "loop.horizon=100000"
     cluster = f"--workers={nodes * gpus}", f"--hosts={nodes}", "--bandwidth=10Mbit/s"
-    verdict, _, _ = compare(*noisy, *cluster, f"--methods=DDP bf16,{baseline},none")
+    verdict, _, _ = compare(*noisy, *cluster, f"--methods=DDP bfloat16,{baseline},none")
     low, high = verdict["speedup_range"]
     assert verdict["baseline"] == f"{baseline} (accumulation) {nodes}x" and 1 < low < high <= nodes
     assert not any(row["bytes_sent"] for name, row in by_name(verdict).items() if name.startswith("One"))
@@ -323,7 +323,7 @@ def test_a_warmup_that_outlasts_a_row_is_not_taken_for_a_fixed_schedule():
 @pytest.mark.slow
 def test_neither_a_second_call_nor_an_edit_gives_a_mixed_verdict(capfd):
     Path("regression.py").write_text(LOOP + WAITING)
-    words = "loop={name: 'regression:waiting'}", "--methods=DDP bf16,none"
+    words = "loop={name: 'regression:waiting'}", "--methods=DDP bfloat16,none"
     with start(*words) as first:
         until(Path("waits").exists)
         assert forked(["compare", "job.yaml", "loop.lr=0.3"]) == 2

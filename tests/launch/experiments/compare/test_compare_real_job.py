@@ -105,7 +105,7 @@ def test_a_loop_is_timed_as_its_real_model_which_is_never_allocated_and_is_launc
 
 @pytest.mark.slow
 def test_a_model_that_cannot_be_built_needs_its_size(capfd):
-    words = "loop.yaml", "loop.runs_model=true", "--hosts=2", "--bandwidth=1Gbit/s", "--methods=one worker"
+    words = "loop.yaml", "loop.runs_model=true", "--hosts=2", "--bandwidth=1Gbit/s", "--methods=one gpu"
     shrink = "--shrink", "loop.width=32", "train={steps: 100, orthogonalize: false}", "loop.lr=0.01"
     assert forked(["compare", *words, "--step-time=1s", *shrink[:2]]) == 2
     assert "add --model-size" in capfd.readouterr().err and not Path("runs").exists()

@@ -143,6 +143,6 @@ def test_other_methods_can_be_added_to_the_default_rows():
     assert [row.method for row in rows] == [*ROWS, "EASGD", "Downpour"]
 
 
-def test_the_earlier_spellings_select_the_same_rows():
-    earlier = ["DDP bf16", "DDP PowerSGD", "async_diloco", "one worker", "no communication", "fully_sync"]
-    assert select_rows(earlier) == ["DDP (bfloat16)", POWERSGD, "Async DiLoCo", "One GPU", "No communication", "DDP"]
+def test_rows_are_selected_by_their_names_or_their_methods():
+    names = ["ddp_bfloat16", "DDP PowerSGD", "async_diloco", "one gpu", "no communication", "fully_sync"]
+    assert select_rows(names) == ["DDP (bfloat16)", POWERSGD, "Async DiLoCo", "One GPU", "No communication", "DDP"]
