@@ -11,6 +11,7 @@ from gosgd.utils.errors import UserError, clip
 
 EDGE_LIST_SUFFIXES = (".edgelist", ".edges")
 _HEADERS = ("source", "target"), ("from", "to"), ("src", "dst")
+_MISSING = re.compile(r"|nan|n/a|null|#.+", re.IGNORECASE)
 _NUMBER_PATTERN = re.compile(r"([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?) *(?:/ *([1-9]\d*)|(%))?")
 
 
@@ -71,8 +72,8 @@ def parse_edge_list(path: Path, lines: Iterable[Line], workers: int) -> list[Edg
         nodes |= {edge.first, edge.second}
         if len(nodes) > workers:
             raise UserError(
-                f"{path}:{number}: got more than {workers} nodes, expected one for each worker; change the graph or the"
-                " number of workers"
+                f"{path}:{number}: got more than {workers} nodes ({clip(', '.join(sorted(nodes)), 80)}), expected one"
+                " for each worker; change the graph or the number of workers"
             )
     return edges
 
@@ -92,7 +93,7 @@ def to_graph(edges: Iterable[Edge]) -> Any:
 
 
 def _parse_edge(cells: Sequence[str]) -> Edge | None:
-    if len(cells) not in (2, 3) or not all(cells[:2]) or any(map(is_fraction, cells[:2])):
+    if len(cells) not in (2, 3) or any(is_fraction(cell) or _MISSING.fullmatch(cell) for cell in cells[:2]):
         return None
     weight = 1 if len(cells) == 2 else parse_number(cells[2])
     if cells[-1].startswith("{"):

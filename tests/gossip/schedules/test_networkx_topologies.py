@@ -65,6 +65,7 @@ def test_an_edge_list_is_a_schedule(tmp_path, name, text):
     ("text", "complaint"),
     [
         ("0 1\n2\n", "g.txt:2: got '2', expected the two nodes of an edge"),
+        ("0 1\nNaN 1\n", "g.txt:2: got 'NaN 1'"),
         ("0 1 2 3\n", "g.txt:1: got '0 1 2 3'"),
         ("0 1 heavy\n", "g.txt:1: got '0 1 heavy'"),
         ("0 1\n1 2\n2 3\n", "g.txt:3: got more than 3 nodes"),
