@@ -57,7 +57,7 @@ def iteration_dtype(device: torch.device) -> torch.dtype:
 
 def split_batch(matrices: Tensor) -> tuple[Tensor, ...]:
     """Split a batch [N, rows, columns] into views, because a single stack of experts can exceed the batch size."""
-    return matrices.split(max(1, _BATCH_ELEMENTS // max(1, matrices.shape[1:].numel())))
+    return torch.split(matrices, max(1, _BATCH_ELEMENTS // max(1, matrices.shape[1:].numel())))
 
 
 def batch_by_shape(matrices: Iterable[Tensor], max_elements: int = _BATCH_ELEMENTS) -> Iterator[list[Tensor]]:

@@ -137,7 +137,8 @@ class MapStyleData(Data):
         return len(self._train)
 
     def training_source(self) -> SampleSource:
-        return self._train
+        source: SampleSource = self._train
+        return source
 
     def train_labels(self) -> IntArray | None:
         labels = class_labels(self._train)

@@ -38,9 +38,9 @@ from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim import learning_rate_schedule, optimizers
 from gosgd.trainers.optim.learning_rate_schedule import LearningRateScheduler
-from gosgd.trainers.optim.orthogonal_setup import orthogonalize_if_set
 from gosgd.trainers.optim.parameter_patterns import freeze, freeze_batch_norm
 from gosgd.trainers.optim.unfrozen_layers import UnfrozenLayers
+from gosgd.trainers.orthogonal_setup import orthogonalize_if_set
 from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.tasks import Classification, LanguageModel, Task
 from gosgd.trainers.tasks.base import check_model

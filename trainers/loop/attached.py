@@ -37,7 +37,7 @@ from gosgd.trainers.loop.evaluator import DeriveMetrics, LoopEvaluator, check_ar
 from gosgd.trainers.loop.gradient_sync import GradientSync
 from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids
 from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
-from gosgd.trainers.optim.orthogonal_setup import orthogonalize_if_set
+from gosgd.trainers.orthogonal_setup import orthogonalize_if_set
 from gosgd.trainers.shared_batches import pool_batches
 from gosgd.trainers.torch_settings.rng_state import seed_process
 from gosgd.trainers.worker.services import WorkerServices
