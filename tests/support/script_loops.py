@@ -390,15 +390,20 @@ def whole_step_graph(worker, captures="never", stop_at=None, spoils_at=None):
     model = worker.attach(model, optimizer, schedulers=scheduler)
     if captures == "before_steps":
         graph = capture_step(model, optimizer, batch)
-    for step in worker.steps():
+    recovered = worker.run_dir / "recovered"
+    for steps_taken, step in enumerate(worker.steps()):
         signal_once(worker, stop_at)
         for static, tensor in zip(batch, regression(16, 1000 * worker.rank + step).tensors, strict=True):
             static.copy_(tensor)
-        if captures == "in_loop" and graph is None and step >= 3:
+        if captures == "in_loop" and graph is None and steps_taken == 2:
             graph = capture_step(model, optimizer, batch)
-        if spoils_at is not None and worker.rank == 1 and step >= spoils_at:
-            batch[1].fill_(float("nan"))
-            spoils_at = None
+        if spoils_at is not None and worker.rank == 1:
+            if steps_taken == spoils_at:
+                batch[1].fill_(float("nan"))
+            if steps_taken == spoils_at + 25:
+                recovered.touch()
+        elif spoils_at is not None and not recovered.exists():  # stay in the job to supply the weights
+            time.sleep(0.1)
         if graph is None:
             update(model, optimizer, batch)
         else:
