@@ -18,6 +18,8 @@ from gosgd.utils.checks import Checks
 _OWN_SHARD_FIX = (
     'if each loads its own shard, set data.partition.name=own, or pass partition={"name": "own"} to worker.batches'
 )
+RESTARTS_PER_JOB = 1 << 16
+"""A restarted worker's generation in the seeds of its data also counts the run's jobs, in multiples of this."""
 
 
 def pool_batches(run: RunConfig, job: Job, generation: int, batches: Batches, index: int = 0) -> None:
@@ -33,7 +35,7 @@ def pool_batches(run: RunConfig, job: Job, generation: int, batches: Batches, in
     if batches.can_pool and has_unequal_steps and not is_replayed and job.workers > 1 and max(ranks) < job.workers:
         wait_for_turn = job.clock.wait_for_turn if job.shard is None or job.shard.index == 0 else None
         path = _worker_directory(job).path / f"batch-pool-{index}"
-        batches.use_pool(BatchPool(path, ranks, (job.rank, generation), wait_for_turn))
+        batches.use_pool(BatchPool(path, ranks, (job.rank, generation % RESTARTS_PER_JOB), wait_for_turn))
 
 
 def gather_epoch_lengths(

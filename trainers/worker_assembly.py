@@ -26,6 +26,7 @@ from gosgd.trainers.local_step.device_and_threads import describe_devices
 from gosgd.trainers.local_step.regularizer_setup import exchanged_modules
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.shared_batches import RESTARTS_PER_JOB
 from gosgd.trainers.simulation import create_clock
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.worker.evaluator import Evaluator
@@ -107,7 +108,7 @@ class WorkerAssembly:
         # The restart counts of FSDP2 processes can differ if the worker was killed during start-up.
         (generation,) = shard.agree(exchange.me.generation)
         if generation:
-            self.sampler_id = WorkerId(job.rank, generation + (max(0, directory.job_number()) << 16))
+            self.sampler_id = WorkerId(job.rank, generation + max(0, directory.job_number()) * RESTARTS_PER_JOB)
         if shard.count > 1:
             self.writers = ShardWriters(shard, job.store(f"files-{shard.start}", own_replica=True))
 

@@ -122,6 +122,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     """If only the optimizer changes the weights, all workers can clear this before `start`, which saves a little."""
     keeps_loads = True
     """Whether weights that all workers load during training stay loaded."""
+    owed_steps = 0
+    """Steps that the job has counted but lost in a failure. This worker takes as many without counting them again."""
+    _repeated_steps = 0
     _load_watch: LoadWatch | None = None
 
     # ---- Abstract methods
@@ -255,8 +258,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             )
         self.flat.check()
         self._settle_loads()
-        self.steps += 1
+        if self.owed_steps and self._process_steps:  # a first step counts, which tells the peers that it has weights
+            self.owed_steps -= 1
+            self._repeated_steps += 1
+            self.status.advance_heartbeat()
         self._process_steps += 1
+        self.continue_at(self.steps + 1)
         self._runtime.after_step(self.steps, self._process_steps, self.exchanges_further_tensors)
         self._consensus.publish_if_due()
 
@@ -508,7 +515,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def continue_at(self, steps: int) -> None:
         """Set the local step count."""
         self.steps = steps
-        self.status.set_steps(steps, self._process_steps)
+        self.status.set_steps(steps, self._process_steps - self._repeated_steps)
 
     def _resume(self, steps: int) -> None:
         self.flat.synchronize()
@@ -538,6 +545,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def mass(self) -> int:
         """This worker's push-sum weight as a fixed-point integer, or 0 if the method does not use push-sum."""
         return 0
+
+    @property
+    def last_sent_step(self) -> int:
+        """The last local step whose update has reached another process, and would survive this one's failure."""
+        return self.steps
 
     @property
     def lr_factor(self) -> float:

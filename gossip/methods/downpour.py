@@ -197,13 +197,19 @@ class Downpour(ServerBased):
             torch.accelerator.set_device_index(weights.device.index)  # a new thread would otherwise open GPU 0
             copied.synchronize()
 
+        step = self.steps
+
+        def note_push() -> None:
+            self._count_push()
+            self._last_sent_step = step
+
         def keep_update() -> None:
             parameters = slice(self.flat.parameter_size)
             self._update_baseline[parameters] -= self._unscale(self.client.buffer.to(weights.device))[parameters]
             self._has_unpushed_updates = True
 
         server_lr, buffer_share = self.options.update_factor(workers), self.options.buffer_share(workers)
-        self.client.start_flush(buffer_share, server_lr, wait_for_copy, self._count_push, keep_update)
+        self.client.start_flush(buffer_share, server_lr, wait_for_copy, note_push, keep_update)
 
     def _fetch(self) -> None:
         version = self.client.fetch()

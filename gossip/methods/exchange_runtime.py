@@ -77,7 +77,6 @@ class ExchangeRuntime:
         self.weight_checks = WeightChecks(flat, self.transport.me.rank, job.checks)
 
     def after_step(self, steps: int, process_steps: int, exchanges_added: bool) -> None:
-        self.status.set_steps(steps, process_steps)
         self.weight_checks.stop_counting()
         if process_steps % CHECK_INTERVAL == 0 and not exchanges_added:
             self.weight_checks.check_all_exchanged()

@@ -59,6 +59,7 @@ class ServerBased(Exchange):
     folder: Path | None = None
     _publishes_samples = False
     _streams: Streams | None = None  # on a GPU
+    _last_sent_step = 0
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -135,6 +136,15 @@ class ServerBased(Exchange):
         self._enter(self.steps, fresh=True)
         self._record_move("fetch", at=version)
         return RecoveryResult.DONE if self.flat.nonfinite() is None else RecoveryResult.IMPOSSIBLE
+
+    def _record_move(self, do: str, **fields: Any) -> None:
+        super()._record_move(do, **fields)
+        if do != "fetch":
+            self._last_sent_step = self.steps
+
+    @property
+    def last_sent_step(self) -> int:
+        return self._last_sent_step
 
     def _remembers_weights(self) -> bool:
         return True

@@ -58,7 +58,12 @@ from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.best_model import SelectionCriterion, read_best_model
 from gosgd.trainers.checkpoints.model_folder import has_adapter, tokenizer_warning
 from gosgd.trainers.checkpoints.personal_warm_start import personal_layer_warnings
-from gosgd.trainers.checkpoints.selection import check_checkpoint_numel, find_common_step
+from gosgd.trainers.checkpoints.selection import (
+    check_checkpoint_numel,
+    find_common_step,
+    last_saved_job,
+    read_all_metadata,
+)
 from gosgd.trainers.checkpoints.warm_start import WarmStart
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import CustomData, FilesConfig, split_options
@@ -120,8 +125,8 @@ class YamlPlan(JobPlan):
 
     def prepare_directory(self) -> None:
         """Create the run directory, save hashes of the code and data files, and warn if any changed before a resume."""
-        has_checkpoints = any(self.directory.checkpoints.glob("*/*.safetensors"))
-        previous_digests = recorded_digests(self.directory) if has_checkpoints else {}
+        has_trained = any(self.directory.checkpoints.glob("*/*.safetensors"))
+        previous_digests = recorded_digests(self.directory) if has_trained else {}
         super().prepare_directory()
         digests = merge_digests(previous_digests, file_digests(self.run, self.directory.path))
         self.directory.update_env_file(files=digests)
@@ -174,8 +179,14 @@ class YamlPlan(JobPlan):
     def checkpoints_early(self) -> bool:
         return self.run.run.checkpoint_every == "auto"
 
+    def has_checkpoints(self) -> bool:
+        return self.run.run.checkpoint_every != 0 and last_saved_job(self.directory.checkpoints) >= 0
+
     def latest_checkpoint_step(self) -> int | None:
-        """Return the latest step for which every worker has a checkpoint, or None."""
+        """Return the step from which the workers would resume, or None."""
+        if not self.method_traits.steps_together:
+            saved = read_all_metadata(self.directory.checkpoints)
+            return max((one.job, one.job_step or one.step) for one in saved)[1] if saved else None
         checkpoint = find_common_step(self.directory.checkpoints, self.workers)
         return None if checkpoint is None else checkpoint.step
 

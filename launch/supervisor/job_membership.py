@@ -77,6 +77,12 @@ class JobMembership:
         """Whether this launcher created the job on a single host, rather than joining it or sharing it with others."""
         return self._existing_shm_dir is None
 
+    def can_restart_job(self) -> bool:
+        """Return whether this launcher has created the job, and runs all its workers."""
+        if self._shm_dir is None or self._existing_shm_dir is not None or not self.is_whole_job:
+            return False
+        return self._shm_dir.ranks_in_use() <= set(self.ranks)
+
     def placement(self, rank: int) -> Placement:
         return Placement({"LOCAL_RANK": str(rank)})
 

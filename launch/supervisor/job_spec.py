@@ -111,6 +111,10 @@ class JobSpec(ABC):
         """Return whether a job without checkpoints has trained for only about a minute, however long it has run."""
         return False
 
+    def has_checkpoints(self) -> bool:
+        """Return whether all workers could resume the job from disk, with their optimizers and their data."""
+        return False
+
     def latest_checkpoint_step(self) -> int | None:
         """Return the latest step at which every worker has a checkpoint, or None if there is no such step."""
         return None

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.health.recovery import reported_divergence
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import choose_tensor_directory
@@ -336,6 +336,7 @@ class Supervisor:
             others_run=any(worker.running for worker in self._workers),
             job_is_ending=self._view.is_ending(),
             has_final_model=self._has_final_model(),
+            only_checkpoints_remain=self._have_only_checkpoints_remained(),
         )
         try:
             reaction = self.plan.method_traits.react(failure_context)
@@ -351,6 +352,21 @@ class Supervisor:
         else:
             for failure in failures:
                 self._restart(failure)
+
+    def _have_only_checkpoints_remained(self) -> bool:
+        """Return whether the job has trained, all its weights are lost, and this launcher alone can resume it."""
+        view = self._view
+        if not (self._membership.can_restart_job() and view.has_begun()) or view.is_ending():
+            return False
+        if any(worker.done for worker in self._workers):  # it has left, and must not come back
+            return False
+        if any(view.status(member).state != State.JOINING and not self._is_lost(member) for member in view.members()):
+            return False
+        has_snapshot = any(view.status(member).published_at for member in view.all_members())
+        return self.plan.has_checkpoints() or (has_snapshot and self.plan.checkpoints_early())
+
+    def _is_lost(self, member: WorkerId) -> bool:
+        return self._view.status(member).gone or self._view.dead(member)
 
     def _raise_on_invalid_input(self, failures: list[ProcessExit]) -> None:
         """Raise a `UserError` if a process exited because of a failed check, or a bad config or argument."""
@@ -391,8 +407,9 @@ class Supervisor:
             )
         self._log_event("restart_all", failure.process)
         resume_text = "from the beginning" if step is None else f"from step {step}"
+        fallback = max(map(self._choose_fallback, self._workers))
         self._progress.print_line(
-            f"{failure}; all workers restart {resume_text}, {policy.restart_label}{_describe_delay(delay_s)}"
+            f"{failure}; all workers restart {resume_text}, {policy.restart_label}{_describe_delay(delay_s)}{fallback}"
         )
         self._stop_processes(0.0)
         self._begin_new_job(now + delay_s)
@@ -418,12 +435,15 @@ class Supervisor:
         if delay_s is None:
             raise self._make_run_error(failure, self._restart_limit_message())
         process.due = now + delay_s
-        message = f"{failure}; {process.restart_policy.restart_label}{_describe_delay(delay_s)}"
-        if process.fallback is None:
-            process.fallback = self.plan.fallback(process.output())
-            if process.fallback is not None:
-                message += f", {process.fallback.description}"
-        self._progress.print_line(message)
+        label = f"{process.restart_policy.restart_label}{_describe_delay(delay_s)}"
+        self._progress.print_line(f"{failure}; {label}{self._choose_fallback(process)}")
+
+    def _choose_fallback(self, process: WorkerProcess) -> str:
+        """Give a failed process the arguments that may avoid its error, and describe them if they are new."""
+        if process.fallback is not None:
+            return ""
+        process.fallback = self.plan.fallback(process.output())
+        return "" if process.fallback is None else f", {process.fallback.description}"
 
     def _was_killed_in_training(self, failure: ProcessExit) -> bool:
         """Return whether a signal killed the worker after it had taken steps. Call only once per failure."""

@@ -1,4 +1,4 @@
-"""All workers restart together: from checkpoints, or with gossip from published weights."""
+"""All workers restart together: from checkpoints, or with gossip on several hosts from published weights."""
 
 import contextlib
 import os
@@ -9,7 +9,17 @@ import pytest
 from support.cluster_of_hosts import Cluster
 from support.commands import main
 from support.hosts import why_no_nixl
-from support.launching import PARTS, job_directories, meanwhile, pid_of, processes, steps_made, under_torchrun, until
+from support.launching import (
+    PARTS,
+    job_directories,
+    kill_all,
+    meanwhile,
+    pid_of,
+    processes,
+    steps_made,
+    under_torchrun,
+    until,
+)
 from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
@@ -115,16 +125,15 @@ def test_torchrun_restart_resumes_from_newest_common_checkpoint(job):
 def test_a_gossip_job_whose_workers_all_die_continues_near_its_last_checkpoint(job):
     def kill() -> None:
         until(lambda: steps_made(0) > 40 and steps_made(1) > 40)
-        for pid in [pid_of(job, rank) for rank in range(2)]:
-            os.kill(pid, signal.SIGKILL)
-        until(lambda: steps_made(0, generation=1) > 0 and steps_made(1, generation=1) > 0)
+        kill_all([pid_of(job, rank) for rank in range(2)])
+        until(lambda: len(resumed_steps(job, "worker-*/attempt-1/stderr.log")) == 2)
         (job / "slowly").unlink()
 
     (job / "slowly").touch()
     with meanwhile(kill):
         assert main(["train", "own.yaml", *OPTIONS, "run.log_every=1", f"run.dir={job}/run"]) == 0
-    failures = [event for event in lines(job / "run" / "events.jsonl") if event["event"] == "failure"]
-    killed = next(event["time"] for event in failures if event["worker"] == 0)
+    failures = [event for event in lines(job / "run" / "events.jsonl") if event["event"] == "restart_all"]
+    killed = failures[0]["time"]
     metrics = lines(job / "run" / "workers" / "0" / "metrics.jsonl")
     assert next(line["job_step"] for line in metrics if line["time"] > killed) > 20
     check_result(job)

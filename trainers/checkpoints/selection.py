@@ -12,7 +12,7 @@ import re
 import statistics
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -79,6 +79,7 @@ class Checkpoints:
         self._rank_folder = _worker_folder(folder, rank)
         self._writer_thread: threading.Thread | None = None
         self.saved = -1  # step of the last checkpoint that was written successfully
+        self._verified_step = -1  # step of the last of this worker's own checkpoints that it has read
         self.write_s = 0.0  # how long that took
         self.failures = 0  # number of checkpoints that could not be written
         for temp_file in self._rank_folder.glob(".step-*"):  # temporary files from an interrupted write
@@ -133,6 +134,8 @@ class Checkpoints:
         start_time = time.monotonic()
         if self.saved >= 0:  # make room first, so that a disk with space for two checkpoints suffices
             self._prune(self.saved, CHECKPOINTS_TO_KEEP - 1)
+        elif self._writers.shard.index == 0:
+            self._prune_inherited(metadata.step)
         try:
             tensor_file.write(_checkpoint_path(self._folder, self._rank, metadata.step))
         except Exception as error:  # a failed checkpoint, even from running out of memory, must not stop training
@@ -147,6 +150,18 @@ class Checkpoints:
             for step, path in _list_checkpoints(self._folder, self._rank):
                 if step not in steps_to_keep:
                     _try_remove_file(path)
+
+    def _prune_inherited(self, new_step: int) -> None:
+        """Of this rank's files from earlier processes, keep the one that a resume would need."""
+        paths = dict(_list_checkpoints(self._folder, self._rank))
+        needed = self._verified_step
+        if needed < 0 and len(paths) >= CHECKPOINTS_TO_KEEP and not self._lockstep_workers:
+            newest_first = sorted(filter(None, map(_try_read_metadata, paths.values())), key=_recency_key)
+            earlier_steps = [one.step for one in newest_first if one.step in paths and one.step <= new_step]
+            needed = next((step for step in earlier_steps if _try_read(paths[step])), -1)
+        if paths.pop(needed, None):
+            for path in paths.values():
+                _try_remove_file(path)
 
     def _record_failure(self, metadata: CheckpointMetadata, error: Exception) -> None:
         self.failures += 1
@@ -203,13 +218,32 @@ class Checkpoints:
 
         return self._read_first_intact(newer_checkpoints())
 
-    def _read_first_intact(self, candidates: Iterator[tuple[int, int]]) -> Checkpoint | None:
+    def load_best(
+        self, job: int, score: Callable[[Checkpoint], tuple[int, ...] | None], loaded: Sequence[Checkpoint] = ()
+    ) -> Checkpoint | None:
+        """Load the intact checkpoint of a job with the highest score. Those in `loaded` are not verified again."""
+        scores = {}
+        for metadata in read_all_metadata(self._folder) if self._writers.shard.index == 0 else ():
+            with contextlib.suppress(UserError):
+                path = _checkpoint_path(self._folder, metadata.worker, metadata.step)
+                if metadata.job == job and (found := score(read(path, verifies=False))) is not None:
+                    scores[metadata.step, metadata.worker] = found
+        return self._read_first_intact(iter(sorted(scores, key=scores.__getitem__, reverse=True)), loaded)
+
+    def exist(self) -> bool:
+        """Return whether any worker has a checkpoint, even a damaged one."""
+        return any(_list_checkpoints(self._folder, worker) for worker in _ranks_with_checkpoints(self._folder))
+
+    def _read_first_intact(
+        self, candidates: Iterator[tuple[int, int]], loaded: Sequence[Checkpoint] = ()
+    ) -> Checkpoint | None:
         """Load the first undamaged (step, rank) candidate. With FSDP2, process 0 chooses the file for all shards."""
         shard = self._writers.shard
         if shard.index > 0:
             candidates = iter([])
         while (step_and_rank := shard.agree(*next(candidates, (-1, -1))))[0] >= 0:
-            if checkpoint := self.read(*step_and_rank):
+            known = {(one[0].step, one[0].worker): one for one in loaded}
+            if checkpoint := known.get((step_and_rank[0], step_and_rank[1])) or self.read(*step_and_rank):
                 return checkpoint
         return None
 
@@ -239,7 +273,11 @@ class Checkpoints:
     def read(self, step: int, worker: int) -> Checkpoint | None:
         """Load a worker's checkpoint at `step`. If it is missing or damaged, log a warning and return None."""
         checkpoint = _try_read(_checkpoint_path(self._folder, worker, step), self._writers.shard)
-        return None if any(self._writers.shard.sum(checkpoint is None)) else checkpoint
+        if any(self._writers.shard.sum(checkpoint is None)):
+            return None
+        if worker == self._rank:
+            self._verified_step = step
+        return checkpoint
 
 
 def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, int]] = ()) -> CommonStep | None:

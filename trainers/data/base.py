@@ -255,7 +255,16 @@ class Batches:
         """Take the batches from `pool`. Call this before the first one, and only if `can_pool`."""
         self._sampler_spec = self._sampler_spec._replace(pool=pool)
 
+    @property
+    def pool(self) -> BatchPool | None:
+        return self._sampler_spec.pool
+
+    @property
+    def batches_per_step(self) -> int:
+        return self._sampler_spec.batches_per_step
+
     def begin_step(self) -> None:
+        """Reserve the next step's batches, if the workers take them from a pool."""
         if (pool := self._sampler_spec.pool) is not None:
             pool.begin_step()
 

@@ -147,8 +147,9 @@ class LocalTrainer(TrainingState):
     def seek(self, global_step: int) -> None:
         self.batches.join(global_step * self.run.train.grad_accum_steps)
 
-    def claim_batches(self) -> None:
-        self.batches.begin_step()
+    @property
+    def streams(self) -> list[Batches]:
+        return [self.batches]
 
     def record_to(self, recorder: Recorder, averages_gradients: bool) -> None:
         self._data_wait.recorder, self._waits_for_gradients = recorder, averages_gradients

@@ -5,6 +5,7 @@ import math
 from collections.abc import Iterator, Sequence
 from functools import partial
 
+import torch
 from torch import Tensor
 
 from gosgd.gossip.runtime.job import Job
@@ -37,6 +38,13 @@ def infer_per_process(context: LoopContext, batch_size: int) -> bool:
     )
 
 
+def _signature(gradient: Tensor) -> Tensor:
+    """Return a norm that depends on where the values are, because other samples may only move them, as in a lookup."""
+    values = gradient.to_dense().flatten().abs().float()
+    signature: Tensor = torch.arange(len(values), device=values.device).sin().add_(2).mul_(values).norm()
+    return signature
+
+
 class GradientComparison:
     """Stops the job if this process's first gradient, before any all-reduce, equals that of another one.
 
@@ -61,13 +69,13 @@ class GradientComparison:
             yield
             return
         self.has_updated = False
-        norms: dict[int, Tensor] = {}
+        signatures: dict[int, Tensor] = {}
         extremes: list[Tensor] = []
         rng_states = comparable_rng_states(self._parameters[0].device)
 
         def record(index: int, gradient: Tensor | None) -> None:
-            if gradient is not None and index not in norms and not self.has_updated:
-                norms[index] = gradient.detach().float().norm()
+            if gradient is not None and index not in signatures and not self.has_updated:
+                signatures[index] = _signature(gradient.detach())
                 values = gradient.coalesce().values() if gradient.is_sparse else gradient
                 if values.numel():
                     extremes.extend(values.detach().abs().aminmax())
@@ -80,7 +88,7 @@ class GradientComparison:
         has_drawn = any(self._shard.sum(rng_states != comparable_rng_states(self._parameters[0].device)))
         if self._iterations == 2 or not has_drawn:
             is_constant = len(set(map(float, extremes))) < 2
-            self._compare(0.0 if is_constant else math.fsum(map(float, norms.values())), is_new_job)
+            self._compare(0.0 if is_constant else math.fsum(map(float, signatures.values())), is_new_job)
             self._iterations = 2
 
     def _compare(self, total: float, is_new_job: bool) -> None:

@@ -60,7 +60,9 @@ class LoopChecks:
         state, exchange = self._state, self._exchange
         if exchange is not None and (not self._batches or any(batches.drawn_early for batches in self._batches)):
             state.inputs.begin_iteration(position, self._modules)
-        with self.gradients.iteration(is_new_job=exchange is not None and exchange.steps == state.iterations):
+        # A restarted worker may draw the batch with which another one has begun.
+        is_new_job = exchange is not None and exchange.steps == state.iterations and not exchange.me.generation
+        with self.gradients.iteration(is_new_job):
             yield
         if exchange is None:
             return

@@ -18,6 +18,7 @@ from gosgd.gossip.weights.orthogonal_updates import orthogonal_share
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import to_tree
 from gosgd.regularizers import Regularizer
+from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.loop.batches import LoopBatches
@@ -140,9 +141,9 @@ class LoopTrainingState(TrainingState):
         for batches in self._batches:
             batches.stream.join(global_step * batches.options.batches_per_step)
 
-    def claim_batches(self) -> None:
-        for batches in self._batches:
-            batches.stream.begin_step()
+    @property
+    def streams(self) -> list[Batches]:
+        return [batches.stream for batches in self._batches]
 
     def has_missed_event(self) -> bool:
         return self._progress.has_event_until(self.steps - 1)

@@ -159,7 +159,8 @@ class RunDirectory:
     def check_room(self, model_bytes: int, setting: str) -> None:
         """Raise `UserError` if the disk has no room for the model. `setting` is the option to name in the message."""
         usage = shutil.disk_usage(self._nearest_existing_ancestor())
-        if usage.total and usage.free < model_bytes:  # a file system without a limit, such as ramfs, reports no size
+        replaced = sum(path.stat().st_size for path in self.final.glob("*.safetensors"))  # an earlier job's model
+        if usage.total and usage.free + replaced < model_bytes:  # ramfs has no limit, and reports no size
             raise UserError(
                 f"{setting}: got {self.path} with {size(usage.free)} free, expected {size(model_bytes)} for the model,"
                 " and more for checkpoints; delete files there, or choose another disk"

@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import math
+import os
 import time
 from collections.abc import Callable, Iterator
 from functools import cached_property
@@ -27,6 +28,7 @@ class CheckpointTimer:
 
     Workers that resume together must save the same step. Each counts itself in the job's store once its own time has
     come, so the worker with the slowest disk sets the interval. The last one makes all meet at a `StopBarrier`.
+    Asynchronous workers never wait: when one saves, the others on its host do so after their current step.
 
     Args:
         is_stopping: returns whether the job has received a stop signal, after which the final checkpoint comes anyway.
@@ -39,9 +41,16 @@ class CheckpointTimer:
         self._checkpoints = 0
         self._barrier: StopBarrier | None = None
         self._agreements = 0
+        traits = exchange.traits
+        self._follows_peers = traits.rejoins and not traits.steps_together
+        self._rounds_file = exchange.job.directory.path / "checkpoint-rounds"  # its size is their number
+        self._round = 0
 
     def start(self) -> None:
         """Call this before the first step."""
+        if self._follows_peers:
+            self._rounds_file.touch(0o600)
+            self._round = self._rounds_file.stat().st_size
         self._since = time.monotonic()
 
     def is_due(self) -> bool:
@@ -49,6 +58,8 @@ class CheckpointTimer:
         if self._barrier is not None:
             with self.pausing():
                 return self._has_reached_agreed_step(self._barrier)
+        if self._follows_peers and not self._files.is_writing:
+            return self._has_round_begun()
         if self._files.is_writing or time.monotonic() - self._since < self._interval_s():
             return False
         if self._exchange.traits.resume_together <= 1:
@@ -74,6 +85,14 @@ class CheckpointTimer:
         if self._barrier is not None:
             self._barrier.close()
             self._barrier = None
+
+    def _has_round_begun(self) -> bool:
+        newest = self._rounds_file.stat().st_size
+        if newest == self._round and time.monotonic() - self._since >= self._interval_s():
+            newest += 1
+            os.truncate(self._rounds_file, newest)
+        has_begun, self._round = newest != self._round, newest
+        return has_begun
 
     def _interval_s(self) -> float:
         if not self._checkpoints:

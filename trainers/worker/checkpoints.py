@@ -29,6 +29,8 @@ from gosgd.trainers.checkpoints.shard_states import describe_shard_states
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.checkpoints.vector_layout import describe_layout, describe_masses
 from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
+from gosgd.trainers.worker.backlog import Arrears, Backlog
+from gosgd.trainers.worker.moment import find_moment, server_state
 from gosgd.trainers.worker.options import WorkerOptions
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.time_log import TimeLog
@@ -40,16 +42,6 @@ _log = logging.getLogger("gosgd")
 
 _SAVE_SHARE_OF_GRACE = 2 / 3
 """The rest of the grace period may be needed to finish a step or an evaluation."""
-_MAX_WEIGHT_LAG_STEPS = 10
-"""A worker resumes from its own weights if they lag the newest checkpoint by at most this many global steps."""
-_SERVER_STATE_KEYS = ("center", "version")
-"""Checkpoint keys for the parameter server's weights and their update counter, which any worker may restore."""
-
-
-def _server_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the parameter server's weights and update counter from a checkpoint, or {} if the run has no server."""
-    exchange_state = state["exchange"]
-    return {name: exchange_state[name] for name in _SERVER_STATE_KEYS} if "version" in exchange_state else {}
 
 
 def _copy_trainer_state(state: dict[str, Any]) -> dict[str, Any]:
@@ -86,6 +78,9 @@ class WorkerCheckpoints:
             independent=exchange.traits.own_checkpoints_only,
             local_workers=len(exchange.job.local_ranks),
         )
+        self.backlog = Backlog(exchange, local.streams, repeats=options.stop == "total")
+        self._arrears: Arrears | None = None
+        self._is_from_server = False
         self.restored_global_step = 0
         self.simulated_times: list[float] = []
         self.consensus_error: float | None = None  # before the last exchange, which the saved weights cannot tell
@@ -103,12 +98,13 @@ class WorkerCheckpoints:
                 so that a resume can tell a straggler's stale checkpoint from a fresh one.
         """
         exchange = self._exchange
-        method_state = exchange.state_dict()  # first, because it may bring the global step up to date
-        # This comes before the weights are read, because it may change them.
-        pending_updates = exchange.save_pending_updates() if self._shard.count == 1 else {}
+        with self.backlog.recording() as backlog:
+            method_state = exchange.state_dict()  # first, because it may bring the global step up to date
+            # This comes before the weights are read, because it may change them.
+            pending_updates = exchange.save_pending_updates() if self._shard.count == 1 else {}
+            global_step = exchange.job_step
         if "rule" in method_state and self._shard.count > 1:
             method_state["rule"] = describe_shard_states(method_state["rule"], self._shard)
-        global_step = exchange.job_step
         trainer = self._trainer
         check_extra_state(trainer.bare_model, exchange.job.checks)
         full_vector = exchange.flat.whole(exchange.flat.vector)
@@ -138,6 +134,8 @@ class WorkerCheckpoints:
             "totals": self._time_log.totals(),
             **pending_updates,
         }
+        if backlog is not None:
+            state["backlog"] = dict(backlog)
         if self.consensus_error is not None and math.isfinite(self.consensus_error):
             state["consensus_error"] = self.consensus_error
         if process_states := trainer.gather_process_states():
@@ -195,6 +193,8 @@ class WorkerCheckpoints:
                 state["exchange"], lambda: estimate_global_step(self._directory.checkpoints, metadata.job)
             )
         step_scale = self._step_rescale_factor(state["local"])
+        if step_scale != 1 or metadata.workers != exchange.job.workers or not self.has_same_method(checkpoint):
+            self._arrears = None  # the job has other steps and batches now
         if "job_step" in state["exchange"]:
             global_step = state["exchange"]["job_step"]
             if self._options.stop == "each":
@@ -218,6 +218,13 @@ class WorkerCheckpoints:
         self.restored_global_step = state["exchange"].get("job_step", steps)
         own_step = steps if saved_by_this_worker else self._recover_own_step(checkpoint, step_scale)
         return traits.first_step(own_step, self.restored_global_step)
+
+    def take_over_backlog(self, has_joined: bool) -> None:
+        """Complete `restore` once the exchange has started. `has_joined` means with weights from the running job."""
+        self.backlog.start(self._arrears, has_joined)
+        if self._is_from_server:
+            exchange = self._exchange
+            self.backlog.move_pools(exchange.status.earlier_steps // exchange.job.workers)
 
     def _restore_before_joining(self) -> None:
         """Read what a worker cannot fetch from the running job: personalized layers, extra state and a loop's state."""
@@ -284,8 +291,8 @@ class WorkerCheckpoints:
         if not exchange.traits.takes_state_of(metadata.worker):
             trainer.load_data_position(trainer_state)
             self._load_shared_model_state(state)
-            if self.has_same_method(checkpoint) and (server_state := _server_state(state)):
-                exchange.load_state_dict(self._map_vectors(exchange.flat.part, server_state, metadata.dimension))
+            if self.has_same_method(checkpoint) and (center := server_state(state)):
+                exchange.load_state_dict(self._map_vectors(exchange.flat.part, center, metadata.dimension))
             return
         if "model" in state:
             load_unexchanged_state(trainer.bare_model, state["model"], exchange.job.checks)
@@ -317,38 +324,10 @@ class WorkerCheckpoints:
     # ---- checkpoint lookups, from which each exchange method chooses where to resume
 
     def newest(self) -> Checkpoint | None:
-        """Load this worker's latest checkpoint, substituting another worker's weights if they are newer.
-
-        A worker may have left, failed or stalled before its peers wrote their last checkpoints. Its stale weights would
-        undo their progress, but its optimizer state and data position are still useful.
-        """
-        checkpoint = self.files.newest()
-        if checkpoint is None:
-            return None
-        metadata, state = checkpoint
-        newer_checkpoint = self.files.load_newer_checkpoint(
-            metadata, _MAX_WEIGHT_LAG_STEPS if self._exchange.resumes_own_weights else 0
-        )
-        if newer_checkpoint is None:
-            return checkpoint
-        newer_metadata, newer_state = newer_checkpoint
-        _log.info("worker %d: loading the newer weights of worker %d", self._exchange.me.rank, newer_metadata.worker)
-        method_state = state["exchange"]
-        if "job_step" in method_state:
-            # Keep the newer copy of the parameter server's weights. Unsent updates fit any weights.
-            if _server_state(state) or _server_state(newer_state):
-                method_state = max(
-                    _server_state(state), _server_state(newer_state), key=lambda center: center.get("version", -1)
-                )
-                if "updates_version" in state["exchange"]:
-                    method_state |= {name: state["exchange"][name] for name in ("updates", "updates_version")}
-            method_state = method_state | {"job_step": max(metadata.job_step, newer_metadata.job_step)}
-        return metadata, state | {
-            "vector": newer_state["vector"],
-            "model": newer_state["model"],
-            "packets": newer_state.get("packets"),
-            "exchange": method_state,
-        }
+        """Load this worker's part of the moment from which an asynchronous job resumes."""
+        moment = find_moment(self.files, self._exchange, self._directory, self._options)
+        self._arrears, self._is_from_server = moment.arrears, moment.is_from_server
+        return moment.checkpoint
 
     def furthest(self) -> Checkpoint | None:
         """Read the checkpoint with the newest weights."""

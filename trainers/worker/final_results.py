@@ -7,6 +7,7 @@ from typing import Any
 
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.trainers.checkpoints.final_model import weights_file
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import build_run_summary, write_summary
 from gosgd.trainers.worker.evaluation import ConsensusEvaluation
@@ -16,6 +17,7 @@ from gosgd.trainers.worker.options import WorkerOptions
 from gosgd.trainers.worker.simulated_time import SimulatedTimeRecorder
 from gosgd.trainers.worker.time_log import add_time_breakdown
 from gosgd.trainers.worker.training_state import TrainingState
+from gosgd.utils.errors import DISK_FULL
 
 _log = logging.getLogger("gosgd")
 
@@ -85,12 +87,13 @@ class FinalResults:
         if self._consensus_log.final_samples is not None:
             self._consensus_log.final_samples.serve()
 
-    def finish(self, start_time: float, interrupted: bool) -> None:
+    def finish(self, start_time: float, interrupted: bool, is_saved: bool) -> None:
         """Write the final model and the run summary. The last worker to finish calls this, with the averaged weights.
 
         Args:
             start_time: start time of the job as a Unix timestamp.
             interrupted: whether the job was stopped before its last step; the model is then not evaluated.
+            is_saved: whether a checkpoint has this worker's last step.
 
         Raises:
             OSError: the files cannot be written, for example on a full disk.
@@ -105,7 +108,7 @@ class FinalResults:
         if self._local_results is not None and not interrupted:  # gather peers' metrics before their hosts exit
             local_metrics, summary["eval_local"] = self._local_results.collect()
         repair_final_model(exchange, self._directory, summary)
-        self._evaluator.export(self._directory.final, {})
+        self._export(is_saved)
         consensus = self._consensus_log.read(is_final=True)
         self._consensus_log.weights_time = end_time
         mass_audit = self._consensus_log.audit_mass()
@@ -141,6 +144,20 @@ class FinalResults:
             local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
             write_summary(self._directory, summary, {**metrics, **local_metrics})
         check_not_partitioned(exchange, self._directory, self._trainer.steps)
+
+    def _export(self, is_saved: bool) -> None:
+        """Without room for two models, that of an earlier job gives way, provided that the checkpoints supersede it."""
+        final = self._directory.final
+        try:
+            self._evaluator.export(final, {})
+        except OSError as error:
+            is_full = self._shard.any(error.errno in DISK_FULL)
+            if not (is_full and is_saved and self._shard.any(weights_file(final).exists())):
+                raise
+            if self._shard.index == 0:
+                weights_file(final).unlink()
+            self._shard.agree(0)
+            self._evaluator.export(final, {})
 
     def _metrics_for_curve(self, full_metrics: dict[str, float]) -> dict[str, float] | None:
         """Return the final model's metrics on the `run.eval_samples` subset, to compare with earlier evaluations."""

@@ -83,6 +83,7 @@ class WorkerServices:
         self._checkpoints = WorkerCheckpoints(
             options, directory, exchange, local, writers, self._sent_bytes, self._time_log
         )
+        self._backlog = self._checkpoints.backlog
         self._timer = CheckpointTimer(exchange, self._checkpoints.files, self._stopping.poll)
         self._unsaved = UnsavedSteps(exchange, directory, self._checkpoints.files)
         self._evaluation = ConsensusEvaluation(
@@ -202,9 +203,10 @@ class WorkerServices:
         exchange = self.exchange
         restored_step = self._checkpoints.restore(self._should_resume)
         self._evaluation.snapshot_initial_weights(restored_step or self._checkpoints.restored_global_step)
-        exchange.start(restored_step, lambda: self._stop.interrupted)
+        has_joined = exchange.start(restored_step, lambda: self._stop.interrupted)
         (self._first_step,) = self._shard.agree(exchange.steps)
         exchange.continue_at(self._first_step)
+        self._checkpoints.take_over_backlog(has_joined)
         self._sent_bytes.start()
         self._simulation.start(self._checkpoints.simulated_times)
         self._traits.started(resumed=self._should_resume and self._first_step > 0)
@@ -226,7 +228,7 @@ class WorkerServices:
         lacks_evaluation = is_resumed and self._evaluation.was_skipped_at(self._global_step)
         if self._monitor is not None:
             self._monitor.start(self._global_step)
-        self.local.seek(self._global_step)
+        self.local.seek(max(0, self._global_step - exchange.owed_steps))
         self.local.begin()
         self._evaluation.begin_training()
         eval_every = self.options.run.eval_every
@@ -266,12 +268,15 @@ class WorkerServices:
         self._position = self.exchange.steps if self.options.stop == "each" else self._global_step
         if self._position >= self.local.steps and self.job.rank == 0 and self.local.has_missed_event():
             self._position = self.local.steps - 1  # one more step, because only the main worker may act on the event
+        if self._position >= self.local.steps and self._backlog.must_continue():
+            self._position = self.local.steps - 1
         return bool(is_due)
 
     def _begin_step(self) -> None:
         if self._simultaneous_evaluation is not None:
             self._simultaneous_evaluation.before_step()
-        self.local.claim_batches()  # while it is this worker's turn in simulated time
+        for stream in self.local.streams:  # while it is this worker's turn in simulated time
+            stream.begin_step()
         self.job.clock.begin_step(self.exchange.steps)
         if self.exchange.steps > self._first_step:  # the first step may compile, and has nothing to lose
             self._stop.step_begins()
@@ -288,6 +293,7 @@ class WorkerServices:
         exchange_start = time.perf_counter()
         with self.local.profile.range("exchange"):
             exchange.step()
+        self._backlog.end_step()
         self._time_log.end_step()
         self._training_log.record_exchange(time.perf_counter() - exchange_start)
         self._sent_bytes.share()

@@ -85,6 +85,7 @@ class Shutdown:
             self._report_cancellation()
             exchange.abandon()
             return
+        self._checkpoints.backlog.update()
         # A torchrun whose workers have ended waits only five minutes for the other nodes, and may host their store.
         waits_for_results = exchange.traits.collective and exchange.job.hosts is not None
         with exchange.traits.evaluating() if waits_for_results else contextlib.nullcontext():
@@ -124,7 +125,8 @@ class Shutdown:
         if self._checkpoints.personal is not None:
             self._checkpoints.personal.load_from_worker_0()
         try:
-            self._results.finish(job_start_time, interrupted)
+            (is_saved,) = self._shard.agree(self._checkpoints.files.saved == self._exchange.steps)
+            self._results.finish(job_start_time, interrupted, bool(is_saved))
         except OSError as error:  # a full disk, or held-out data that cannot be read
             saved_step = self._checkpoints.files.saved
             _log.error("the folder final/ is incomplete; the checkpoint of step %d is saved: %s", saved_step, error)

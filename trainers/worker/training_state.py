@@ -6,7 +6,7 @@ import io
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -16,6 +16,7 @@ from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
+from gosgd.trainers.data.sampling.batch_pool import BatchPool
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states
 from gosgd.utils.module_names import rename_for
@@ -29,6 +30,21 @@ def preserve_state(modules: Sequence[nn.Module]) -> Iterator[None]:
     backup = copy.deepcopy(combined.state_dict())
     yield
     combined.load_state_dict(backup)
+
+
+class BatchStream(Protocol):
+    """What the worker needs to know of an iterator over the training data."""
+
+    @property
+    def pool(self) -> BatchPool | None: ...
+
+    @property
+    def batches_per_step(self) -> int: ...
+
+    @property
+    def steps_per_epoch(self) -> int: ...
+
+    def begin_step(self) -> None: ...
 
 
 class TrainingState(ABC):
@@ -76,9 +92,10 @@ class TrainingState(ABC):
     def begin(self) -> None:  # noqa: B027
         """Hook called before the first step, after any checkpoint has been restored. Does nothing by default."""
 
+    @property
     @abstractmethod
-    def claim_batches(self) -> None:
-        """Reserve the next step's batches, if the workers take them from a pool."""
+    def streams(self) -> Sequence[BatchStream]:
+        """The iterators over the training data."""
 
     def has_missed_event(self) -> bool:
         """Return whether a periodic action of the loop has become due while the peers have completed the job."""

@@ -24,6 +24,7 @@ class Snapshot(NamedTuple):
     version: int  # number of updates and fetches served so far, including earlier runs
     fingerprint: int
     job_step: int = 0  # global step at the time of the snapshot
+    unfinished: int = 0  # 1 unless all workers had saved their checkpoints, sent their last updates and left
 
 
 class CentralVariable:

@@ -97,7 +97,7 @@ class Server:
         self._simulated_seconds: float | None = None  # simulated time of the last request
         self._shutting_down = self._accept_failing = False
         self._job_step = 0  # global step of the snapshot that the server resumed from
-        self._snapshot_s, self._saved_at, self._saved_version = 0.0, time.monotonic(), -1
+        self._snapshot_s, self._saved_at, self._saved = 0.0, time.monotonic(), (-1, True)
         self._copy_s = self._write_s = 0.0  # of the last snapshot; requests wait while it is copied
         self._snapshot_thread: threading.Thread | None = None
         self._central = CentralVariable.open(directory.tensors / protocol.WEIGHTS_FILE, directory.capacity)
@@ -186,11 +186,14 @@ class Server:
         """Write a snapshot to disk if the central weights' version has changed since the last snapshot."""
         self._saved_at = time.monotonic()
         with self._lock:
-            if self._snapshot_dir is None or self._central is None or self._central.version == self._saved_version:
+            if self._snapshot_dir is None or self._central is None:
+                return
+            unfinished = not all(self._central.has_left[rank] for rank in self._expected_ranks())
+            if (self._central.version, unfinished) == self._saved:
                 return
             job_step = self._members.total_steps(earlier=True) // self._directory.founders
-            snapshot = self._central.snapshot()._replace(job_step=job_step)
-        self._saved_version, copied_at = snapshot.version, time.monotonic()
+            snapshot = self._central.snapshot()._replace(job_step=job_step, unfinished=int(unfinished))
+        self._saved, copied_at = (snapshot.version, unfinished), time.monotonic()
         snapshots.write(self._snapshot_dir, snapshot)
         self._copy_s, self._write_s = copied_at - self._saved_at, time.monotonic() - copied_at
 

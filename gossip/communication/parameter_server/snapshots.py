@@ -57,6 +57,24 @@ def replace_fingerprint(folder: Path, earlier: int, current: int) -> None:
                 write_atomically(path, partial(save, metadata=metadata | {"fingerprint": str(current)}))
 
 
+def remove_unfinished(folder: Path, after_step: int) -> None:
+    """Remove the snapshots after a global step that no worker's checkpoint matches. Workers may do so concurrently."""
+    for _, path in _list_snapshots(folder):
+        if _read_number(path, "unfinished") and _read_number(path, "job_step") > after_step:
+            path.unlink(missing_ok=True)
+
+
+def newest_step(folder: Path) -> int:
+    """Return the highest global step of any snapshot, without reading its weights."""
+    return max((_read_number(path, "job_step") for _, path in _list_snapshots(folder)), default=0)
+
+
+def _read_number(path: Path, name: str) -> int:
+    with contextlib.suppress(OSError, SafetensorError, ValueError), safe_open(path, framework="pt") as file:
+        return int((file.metadata() or {}).get(name, 0))
+    return 0
+
+
 def check_versions(folder: Path) -> None:
     """Raise `NewerFormatError` if a newer gosgd release wrote any snapshot in this directory."""
     for path in sorted(folder.glob("**/version-*.safetensors")):
@@ -130,7 +148,9 @@ def _read(path: Path) -> tuple[Snapshot, int]:
     if format_version == 1:
         numel, fingerprint = json.loads(metadata["model"])
         return Snapshot(vector, int(metadata["weights"]), int(metadata["version"]), fingerprint), numel
-    int_fields = (int(metadata.get(name, 0)) for name in ("parameters", "version", "fingerprint", "job_step"))
+    int_fields = (
+        int(metadata.get(name, 0)) for name in ("parameters", "version", "fingerprint", "job_step", "unfinished")
+    )
     return Snapshot(vector, *int_fields), len(vector)
 
 

@@ -43,6 +43,7 @@ class PushSum:
 
     Attributes:
         masses: lambda for each block of the weights.
+        pushed_at: the step of each block's last push.
         share_factor: a factor below 1 sends less than half of the mass, because mass in transit misses updates.
     """
 
@@ -53,6 +54,7 @@ class PushSum:
         self._status = queue.status
         blocks = queue.transport.blocks
         self.masses = [mass // blocks + (block < mass % blocks) for block in range(blocks)]
+        self.pushed_at = [0] * blocks
         queue.report_masses(self.masses)
 
     @property
@@ -109,6 +111,7 @@ class PushSum:
         was_sent = share > 0 and self.queue.try_send(peer, share, step, block, batch, exact)
         if was_sent:
             self._add_mass(block, -share)
+            self.pushed_at[block] = step
         return was_sent
 
     def receive(self) -> None:

@@ -202,6 +202,10 @@ class VectorGossip(PeerExchange):
         return self.algorithm.mass
 
     @property
+    def last_sent_step(self) -> int:
+        return min(self.algorithm.pushed_at) if self.transport.capacity > 1 else self.steps
+
+    @property
     def lr_factor(self) -> float:
         """Learning rate multiplier for the next update, which compensates for message delays."""
         return self._compensation.lr_factor

@@ -29,12 +29,14 @@ class Failure:
         of_server: whether the parameter server is among the failed processes.
         others_run: whether any worker of this launcher is still running.
         job_is_ending: whether any worker has completed all its steps.
+        only_checkpoints_remain: whether no running worker has weights, and the launcher can resume the job from disk.
     """
 
     of_server: bool
     others_run: bool
     job_is_ending: bool
     has_final_model: bool
+    only_checkpoints_remain: bool = False
 
 
 class Reaction(Enum):

@@ -42,6 +42,12 @@ class GossipTraits(FaultTolerantTraits):
     pushes = True
     _answer_at = 0.0
 
+    def react(self, failure: Failure) -> Reaction:
+        """If all weights are lost, resume the job, which also restores the optimizers and the position in the data."""
+        if failure.only_checkpoints_remain and not failure.has_final_model:
+            return Reaction.RESTART_ALL
+        return super().react(failure)
+
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
         """Load a checkpoint when resuming, unless this worker was restarted and a peer can already send it weights."""
         if not restarted:

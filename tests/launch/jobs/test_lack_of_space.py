@@ -7,9 +7,10 @@ from functools import partial
 
 import pytest
 import torch
-from support.commands import Command, gosgd
+from support.commands import Command, gosgd, main
 from support.interpreters import python, torchrun, unshare_mounts
 from support.launching import environment
+from support.run_files import summary_of
 from support.small_disk import disk
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, suggest_shm_size
@@ -267,3 +268,14 @@ def test_sharing_weights_with_other_host_warns_once_when_shared_memory_is_full(t
     with disk(500) as folder:
         code, error = run(tmp_path, [], environment() | {"GOSGD_SHM_DIR": str(folder)}, publish_twice_for_another_host)
     assert (code, error.count("cannot share its weights")) == (0, 1), error
+
+
+@pytest.mark.slow
+def test_a_resumed_job_needs_no_more_disk_space_than_a_new_one(job):
+    """The model and each checkpoint have 1 MB."""
+    options = ["small.yaml", "--workers=1", "model.hidden=[3300]", "run.checkpoint_every=2", "--resume", "auto"]
+    with disk(kibibytes=3600) as folder:
+        for steps in (4, 8):
+            assert main(["train", *options, f"train.steps={steps}", f"run.dir={folder}/run"]) == 0
+            assert summary_of(folder)["steps"] == steps
+        assert len([*folder.glob("run/checkpoints/worker-0/step-00000000[68].*")]) == 2

@@ -294,3 +294,24 @@ def test_a_worker_without_memory_for_a_copy_waits_for_the_write(tmp_path, monkey
     checkpoints = Checkpoints(tmp_path, 0, local_workers=2**50)
     assert checkpoints.save(replace(ABOUT, step=1), state(), wait=False)
     assert checkpoints.saved == 1
+
+
+@pytest.mark.parametrize("resumes", [True, False], ids=["resumed", "restarted"])
+def test_a_later_process_needs_no_room_for_a_third_checkpoint(resumes):
+    with disk(kibibytes=1000) as folder:
+        for step in range(1, 5):
+            checkpoints = Checkpoints(folder, 0)
+            if resumes:
+                checkpoints.newest()
+            about = replace(ABOUT, step=step, dimension=100_000)
+            assert checkpoints.save(about, {"vector": torch.zeros(100_000)})
+        assert steps(folder, 0) == [3, 4]
+
+
+def test_the_only_intact_checkpoint_of_an_earlier_process_is_not_removed_to_make_room(tmp_path):
+    for step in (1, 2):
+        save(tmp_path, 0, step)
+    damaged = path_of(tmp_path, 0, 2)
+    damaged.write_bytes(damaged.read_bytes()[:-1] + b"\1")
+    assert Checkpoints(tmp_path, 0).save(replace(ABOUT, step=3), state())
+    assert steps(tmp_path, 0) == [1, 3]
