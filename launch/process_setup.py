@@ -230,7 +230,8 @@ def clean_up_after_launcher(run_directory: Path) -> None:
 
     directory, rank = RunDirectory(run_directory), os.environ.get("RANK")
     # Delete the PID file before unlocking shared memory. After that, a new job may write a PID file at the same path.
-    directory.pid_file(None if rank is None else int(rank)).unlink(missing_ok=True)
+    with contextlib.suppress(OSError):  # the run directory may be gone too
+        directory.pid_file(None if rank is None else int(rank)).unlink()
     shm_dir = ShmDirectory(Path(os.environ[SHM_DIR_ENV]), 0, 0)
     shm_dir.release()
     directory.remove_job_file(shm_dir)

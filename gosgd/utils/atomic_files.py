@@ -10,6 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from gosgd.utils.guarded_folders import check_folder_of
+
 
 def write_atomically[Result](
     path: Path, write: Callable[[Path], Result], flush: bool = True, *, replace: bool = True, create_folder: bool = True
@@ -36,6 +38,7 @@ def write_atomically[Result](
         if flush:
             with temp_path.open("rb") as file:
                 os.fsync(file.fileno())
+        check_folder_of(path)
         if replace:
             temp_path.replace(path)
         else:
@@ -87,6 +90,7 @@ def _replace_non_finite(value: Any) -> Any:
 
 def make_private_dir(path: Path) -> Path:
     """Create a directory with mode 0700. An existing directory keeps its permissions."""
+    check_folder_of(path)
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     return path
 
@@ -106,6 +110,7 @@ def append_line(path: Path, text: str) -> None:
 
 def open_to_append(path: Path) -> int:
     """Open a file descriptor for `append`. A new file is readable only by its owner."""
+    check_folder_of(path)
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
 

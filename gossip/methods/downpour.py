@@ -19,6 +19,8 @@ from gosgd.gossip.communication.queue.copy_backends import GpuBackend
 from gosgd.gossip.communication_matrices import CENTER, Copy, PushAccumulator, Schedule, ServerMixing
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
+from gosgd.utils.atomic_files import make_private_dir
+from gosgd.utils.guarded_folders import check_folder_of
 
 
 class DownpourConfig(ServerBasedConfig):
@@ -122,6 +124,7 @@ class Downpour(ServerBased):
     def _remove_marker(self) -> None:
         if self._marker is not None and self._may_have_marker:
             with contextlib.suppress(OSError):
+                check_folder_of(self._marker)
                 self._marker.unlink()
         self._may_have_marker = False
 
@@ -239,7 +242,7 @@ class Downpour(ServerBased):
         if self._marker is not None:
             self._may_have_marker = True
             with contextlib.suppress(OSError):  # the checkpoint reports a full disk
-                self._marker.parent.mkdir(parents=True, exist_ok=True)
+                make_private_dir(self._marker.parent)
                 self._marker.write_text(str(self.steps))
         return state | {"updates": self.flat.vector - self._update_baseline, "updates_version": self.client.version}
 

@@ -179,6 +179,9 @@ class YamlPlan(JobPlan):
     def checkpoints_early(self) -> bool:
         return self.run.run.checkpoint_every == "auto"
 
+    def runs_script(self) -> bool:
+        return False
+
     def has_checkpoints(self) -> bool:
         return self.run.run.checkpoint_every != 0 and last_saved_job(self.directory.checkpoints) >= 0
 

@@ -111,6 +111,10 @@ class JobSpec(ABC):
         """Return whether a job without checkpoints has trained for only about a minute, however long it has run."""
         return False
 
+    def runs_script(self) -> bool:
+        """Return whether the workers run a program of the user, and not gosgd's trainer or a loop."""
+        return True
+
     def has_checkpoints(self) -> bool:
         """Return whether all workers could resume the job from disk, with their optimizers and their data."""
         return False

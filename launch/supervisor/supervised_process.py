@@ -13,6 +13,7 @@ from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
 from gosgd.launch.supervisor.job_membership import Placement
 from gosgd.launch.supervisor.job_spec import Command, JobSpec, RestartFallback
 from gosgd.utils.atomic_files import write_atomically
+from gosgd.utils.guarded_folders import check_folder_of
 
 _KILL_TIMEOUT_S = 5.0
 _LOG_TAIL_BYTES = 1 << 20  # only the end of a log is read, because the whole log may not fit in memory
@@ -80,6 +81,7 @@ class ProcessLogs:
         self.stdout = self.folder / "stdout.log"
         self.stderr = self.folder / "stderr.log"
         try:
+            check_folder_of(self.folder)
             self.folder.mkdir(parents=True)
             for path in (self.stdout, self.stderr):
                 path.touch()

@@ -4,6 +4,7 @@ A `JobSpec` supplies the commands to run. The distributed algorithm decides whet
 restarts all workers, or ends the job.
 """
 
+import contextlib
 import dataclasses
 import gc
 import json
@@ -46,9 +47,12 @@ from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
+from gosgd.launch.supervisor.unresponsive import UnresponsiveWatch
 from gosgd.trainers.run_files.lost_steps import describe_lost_steps
+from gosgd.trainers.run_files.run_summary import update_summary
 from gosgd.utils.atomic_files import append_line
 from gosgd.utils.errors import UserError
+from gosgd.utils.guarded_folders import FolderLostError
 from gosgd.utils.kill_timeouts import describe_early_kills
 from gosgd.utils.usable_processors import oversubscription_factor
 
@@ -117,6 +121,7 @@ class Supervisor:
         self._stack_files = StackFiles(plan.directory.path)
         self._crash_analyzer = CrashAnalyzer(self._stack_files)
         self._warnings: list[str] = []
+        self._unresponsive_ranks: set[int] = set()
 
     @property
     def interrupted(self) -> int:
@@ -143,6 +148,7 @@ class Supervisor:
                 for warning in describe_early_kills(self.plan.limits.grace_s, self.plan.setting("grace_s")):
                     print_message(warning)
                 step = self._run_processes()
+                self._name_unresponsive_workers()
             finally:
                 other_ranks = self._membership.leave()
                 if self._discard_run_dir:
@@ -170,12 +176,15 @@ class Supervisor:
 
     def _enter_job(self) -> None:
         self._shm_dir = self._membership.enter()
+        self.plan.directory.guard()
         if self.plan.shared_memory:  # 0 means that the required size is unknown
             choose_tensor_directory(self.plan.shared_memory, self._shm_dir)
         self._view = JobView.open(self._shm_dir)
         self._started: list[WorkerId] = []
         self._hang_timeouts = HangTimeouts.from_environment(oversubscription_factor(len(self._membership.ranks)))
         self._hang_detector = HangDetector(self._shm_dir, self._stack_files, self._hang_timeouts)
+        load_factor = oversubscription_factor(len(self._membership.ranks))
+        self._unresponsive_watch = UnresponsiveWatch(self._view, self.plan, load_factor)
 
     def _run_processes(self) -> int:
         """Create or join the job, run its processes until all have exited, and return the global step."""
@@ -190,6 +199,9 @@ class Supervisor:
         with ProgressBar(self.plan, self._shm_dir) as self._progress:
             try:
                 self._monitor_processes()
+                self.plan.directory.check_still_ours(now=True)
+            except FolderLostError:  # there is nowhere to save a checkpoint
+                raise
             except Exception as error:
                 self._stop_processes(_STOP_TIMEOUT_S)
                 # For `gosgd status`: the other workers were just signalled, and have written an interrupted summary.
@@ -218,11 +230,13 @@ class Supervisor:
                 self._shut_down_gracefully()
                 return
             failures = self._collect_exits()
+            self.plan.directory.check_still_ours(now=bool(failures))
             if failures:
                 self._handle_failures(failures)
             self._notify_workers_started()
             self._progress.update()
             self._check_for_hangs()
+            self._kill_unresponsive_processes()
             if self._hang_detector.deadlock:
                 self._abort_on_deadlock()
             self._callback.poll(self._workers)
@@ -239,6 +253,26 @@ class Supervisor:
         pids = {worker.rank: worker.pid for worker in self._workers if worker.rank is not None}
         for line in self._hang_detector.poll(pids, self._membership.remote_diagnoses()):
             self._progress.print_line(line)
+
+    def _kill_unresponsive_processes(self) -> None:
+        """Turn a freeze into a failure, from which every method recovers."""
+        watch = self._unresponsive_watch
+        if not watch.is_due():
+            return
+        has_final_model = self._has_final_model()
+        is_ending = has_final_model or self._view.is_ending()
+        for process in watch.poll(self._processes, is_ending, not self._membership.is_whole_job):
+            self._progress.print_line(f"{process.name} has been unresponsive for {watch.wait_s:.0f} s, and is killed")
+            self._log_event("unresponsive", process)
+            if process.rank is not None:
+                self._unresponsive_ranks.add(process.rank)
+            process.done = has_final_model  # there is nothing to recover
+            process.kill(wait=process.done)
+
+    def _name_unresponsive_workers(self) -> None:
+        if self._unresponsive_ranks and self.plan.directory.summary_of_last_job():
+            with contextlib.suppress(OSError):  # a full disk
+                update_summary(self.plan.directory, unresponsive_workers=sorted(self._unresponsive_ranks))
 
     def _abort_on_deadlock(self) -> NoReturn:
         """Wait for deadlocked workers to save the model, then kill them. They cannot respond to a stop signal."""
@@ -416,6 +450,7 @@ class Supervisor:
 
     def _begin_new_job(self, start_time: float) -> None:
         """Recreate the job's shared memory, and schedule all workers to resume from checkpoints at `start_time`."""
+        self.plan.directory.check_still_ours(now=True)
         self._membership.leave()
         self._enter_job()
         self.plan = dataclasses.replace(self.plan, resume=True)

@@ -28,6 +28,7 @@ def main(arguments: Sequence[str]) -> int:
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
     directory = RunDirectory(run_dir)
+    directory.guard()
     snapshot_dir = Path(*snapshot_args) if snapshot_args else directory.snapshots
     metrics = Metrics(directory.server_folder() / "metrics.jsonl")
     try:

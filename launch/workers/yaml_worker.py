@@ -36,6 +36,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import BuiltinRunner
 from gosgd.utils.checks import FailedCheckError
 from gosgd.utils.errors import ConfigError, UserError
+from gosgd.utils.guarded_folders import FolderLostError
 from gosgd.utils.kill_timeouts import describe_early_kills
 from gosgd.utils.loader_signals import protect_loader_workers
 from gosgd.utils.safeguard import describe_error
@@ -146,6 +147,7 @@ def _train(
     child_command = Command(
         "gosgd.launch.workers.yaml_group_main", [str(directory.resolved), str(int(resume)), *overrides]
     )
+    directory.guard()
     if is_simulated := run.simulate is not None:
         use_batch_scheduling()
     try:
@@ -157,7 +159,11 @@ def _train(
             reporter = start_reporter(job)
             worker = create_worker(run, directory, job, resume)
             completed = worker.work()
+        directory.check_still_ours(now=True)
         job.checks.raise_deferred()
+    except FolderLostError as error:
+        _reject(job, str(error))
+        return INVALID_INPUT, False
     except FailedCheckError as error:
         report_failed_check(directory, job, error)
         job.abort()

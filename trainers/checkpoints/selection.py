@@ -23,6 +23,7 @@ from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, read, rea
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters, TensorFile
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import NewerFormatError
+from gosgd.utils.guarded_folders import check_folder_of
 from gosgd.utils.usable_memory import free_memory
 
 _log = logging.getLogger("gosgd")
@@ -487,4 +488,5 @@ def _list_checkpoints(folder: Path, worker: int) -> list[tuple[int, Path]]:
 
 def _try_remove_file(path: Path) -> None:
     with contextlib.suppress(OSError):
+        check_folder_of(path)
         path.unlink()

@@ -49,7 +49,7 @@ from gosgd.configs.secret_store import check_revealed, reveal, write_config
 from gosgd.configs.yaml_document import Document, parse
 from gosgd.gossip.communication.membership.liveness_locks import is_held
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, in_use
-from gosgd.utils import format_versions
+from gosgd.utils import format_versions, guarded_folders
 from gosgd.utils.atomic_files import make_private_dir, write_atomically
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import DISK_FULL, UserError, dotted
@@ -67,6 +67,7 @@ _UNWRITABLE_ERRNOS = (*DISK_FULL, errno.ENOENT, errno.EEXIST)
 _SAVE_TIMEOUT_S = 8.0
 """How long to wait for the orphaned workers of a killed launcher to checkpoint and exit."""
 _TAIL_BYTES = 1 << 16
+_CHECK_INTERVAL_S = 0.5  # a network file system must not be asked in every step
 
 
 class RunningJobPaths(NamedTuple):
@@ -103,6 +104,7 @@ class RunDirectory:
         self.secret = self.path / "secret"
         self._job_file = self.path / "job.json"
         self._lock: int | None = None  # file descriptor of the lock file while it is held
+        self._checked_at = 0.0
         self._must_be_new_run = self._created_directory = False
 
     def check(self, resume: bool) -> None:
@@ -216,7 +218,9 @@ class RunDirectory:
         """Undo `prepare`: delete the directory if it was newly created, so that a retry can use it, and unlock it."""
         # Delete only while holding the lock, because another job may have started using the directory.
         if self._created_directory and self._lock is not None:
-            shutil.rmtree(self.path, ignore_errors=True)
+            with contextlib.suppress(guarded_folders.FolderLostError):
+                self.check_still_ours(now=True)
+                shutil.rmtree(self.path, ignore_errors=True)
         self.release()
 
     def free_bytes(self) -> int | None:
@@ -361,6 +365,20 @@ class RunDirectory:
                 error.strerror,
             )
 
+    def guard(self) -> None:
+        """Let this process write here only as long as this is the directory that its job has locked."""
+        guarded_folders.guard(self.path / "lock")
+
+    def check_still_ours(self, now: bool = False) -> None:
+        """Raise `FolderLostError` if the guarded directory is deleted, replaced or read-only.
+
+        Args:
+            now: whether to look even if the last look was a moment ago.
+        """
+        if now or time.monotonic() - self._checked_at > _CHECK_INTERVAL_S:
+            self._checked_at = time.monotonic()
+            guarded_folders.check_folder_of(self.path)
+
     def _wait_for_earlier_job(self) -> None:
         """Wait for the orphaned workers of a killed launcher to checkpoint and exit."""
         deadline = time.monotonic() + _SAVE_TIMEOUT_S
@@ -384,7 +402,8 @@ class RunDirectory:
         return False
 
     def release(self) -> None:
-        """Release the directory lock."""
+        """Release the directory lock, and stop guarding the directory."""
+        guarded_folders.unguard(self.path)
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -402,7 +421,8 @@ class RunDirectory:
     def remove_job_file(self, job: ShmDirectory) -> None:
         """Remove `job.json` if the job's shared-memory directory has been removed."""
         if read_json_object(self._job_file).get("job") == str(job.path) and not job.path.exists():
-            self._job_file.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # the directory has become read-only
+                self._job_file.unlink()
 
     def running(self) -> RunningJobPaths | None:
         """Return the current user's job that is running in this directory on this host, if any."""

@@ -61,6 +61,7 @@ class RunSummary(TypedDict):
     deviations: NotRequired[list[Deviation]]
     missing_workers: NotRequired[list[int]]  # ranks whose last weights the final model lacks
     repaired_workers: NotRequired[list[int]]  # ranks whose last weights it has from their checkpoints
+    unresponsive_workers: NotRequired[list[int]]  # ranks that the launcher has killed, because the job could not end
     allowed: NotRequired[list[str]]  # the checks that the user has turned off
     orthogonal_share: NotRequired[float]  # of the trained weights, with Muon or `orthogonalize`
     best: NotRequired[dict[str, Any] | None]

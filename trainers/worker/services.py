@@ -284,6 +284,7 @@ class WorkerServices:
 
     def _end_step(self) -> None:
         """Exchange weights. Then log, checkpoint and evaluate if they are due."""
+        self.directory.check_still_ours()
         exchange = self.exchange
         run_options = self.options.run
         self.local.averaged_steps += 1

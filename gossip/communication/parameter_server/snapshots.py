@@ -22,6 +22,7 @@ from gosgd.gossip.communication.parameter_server.central_variable import Snapsho
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import SNAPSHOT, NewerFormatError
+from gosgd.utils.guarded_folders import check_folder_of
 
 _log = logging.getLogger("gosgd")
 _FILE_NAME_PATTERN = re.compile(r"version-(\d+)\.safetensors")
@@ -34,9 +35,10 @@ def write(folder: Path, snapshot: Snapshot) -> None:
     metadata = {name: str(value) for name, value in snapshot._asdict().items() if name != "vector"}
     metadata |= {"format": SNAPSHOT.label, "checksum": _checksum(snapshot.vector)}
     path = folder / f"version-{snapshot.version:012d}.safetensors"
-    for temp_path in folder.glob(".version-*"):  # left by a server that was killed while writing; only one server runs
-        temp_path.unlink(missing_ok=True)
     try:
+        check_folder_of(path)
+        for temp_path in folder.glob(".version-*"):  # left by a server that was killed while writing
+            temp_path.unlink(missing_ok=True)
         write_atomically(path, lambda temp_path: save_file({"vector": snapshot.vector}, str(temp_path), metadata))
     except (OSError, SafetensorError) as error:
         _log.warning("parameter server: could not write the snapshot after %d updates: %s", snapshot.version, error)

@@ -16,9 +16,12 @@ from gosgd.gossip.communication.membership.published_weights import PublishedWei
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.lifecycle.evaluation_barrier import heartbeats
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
+
+_HEARTBEAT_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -331,6 +334,12 @@ class RejoiningTraits(MethodTraits):
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
         """Load a checkpoint only when the job resumes. A restarted worker gets its weights from the running job."""
         return resume and not restarted
+
+    def evaluating(self) -> contextlib.AbstractContextManager[None]:
+        """Send heartbeats, so that the launcher and the peers that finish meanwhile wait for this worker."""
+        if self.steps_together:  # its failure detector sends them
+            return super().evaluating()
+        return heartbeats(self._exchange.status.advance_heartbeat, _HEARTBEAT_S)
 
     def add_job_step(self, state: dict[str, Any], job_step: Callable[[], int]) -> None:
         state["job_step"] = job_step()

@@ -1,17 +1,14 @@
 """Traits of GoSGD, `async_diloco` and `p2p`, whose workers exchange asynchronous peer-to-peer messages."""
 
-import contextlib
 import time
 
 from torch import Tensor
 
 from gosgd.gossip.communication.transports.remote.nixl import check_installed
-from gosgd.gossip.runtime.lifecycle.evaluation_barrier import heartbeats
 from gosgd.gossip.runtime.traits.base import Failure, Reaction, RejoiningTraits
 
 _POLL_INTERVAL_FACTOR = 10
 """Interval between message polls during evaluation, as a multiple of the time that one poll takes."""
-_HEARTBEAT_S = 1.0
 
 
 class FaultTolerantTraits(RejoiningTraits):
@@ -66,10 +63,6 @@ class GossipTraits(FaultTolerantTraits):
         """Publish a weight snapshot, from which the job can recover if all workers fail at once."""
         if not self._exchange.status.has_published(job_step):  # an evaluation at this step may have taken a snapshot
             self._exchange.publish()
-
-    def evaluating(self) -> contextlib.AbstractContextManager[None]:
-        """Send heartbeats, so that peers that finish their steps meanwhile wait for the final average."""
-        return heartbeats(self._exchange.status.advance_heartbeat, _HEARTBEAT_S)
 
     def evaluation_begins(self) -> None:
         """Reset the timer, so that incoming messages are handled after the first evaluation batch."""
