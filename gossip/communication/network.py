@@ -14,12 +14,12 @@ from typing import Any
 import psutil
 from torch.distributed import TCPStore
 
+from gosgd.gossip.communication.library_interfaces import GLOO, NCCL, UCX, bound_addresses, device_of, setting
 from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 
 LOOPBACK = "127.0.0.1"
 _LOOPBACK_INTERFACE = "lo"
-_INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "UCX_NET_DEVICES")
 _BEYOND_DEFAULT_ROUTE = ("192.0.2.1", "2001:db8::1")
 """Unassigned addresses (reserved for documentation) that are used to look up the default route."""
 
@@ -62,7 +62,7 @@ def gloo_address(address: str) -> str:
 
 def bind_nccl(address: str) -> None:
     """Like `bind_gloo`. NCCL reads its variable only once, so all groups of a process use the same interface."""
-    os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface_of(address)}")  # without "=", eth1 also selects eth10
+    os.environ[NCCL] = setting(NCCL) or f"={device_of(interface_of(address))}"  # without "=", eth1 also selects eth10
 
 
 # ---- choosing the address
@@ -128,7 +128,7 @@ def interface_of(address: str) -> str:
 
 def _selected_interfaces() -> list[str]:
     """Return the interfaces, other than loopback, that the variables of gloo, NCCL and UCX name in full."""
-    values = [os.environ.get(variable, "") for variable in _INTERFACE_VARIABLES]
+    values = [setting(variable) for variable in (GLOO, NCCL, UCX)]
     names = [name for value in values if not value.startswith("^") for name in value.lstrip("=").split(",")]
     interfaces = _interfaces()
     return [name for name in names if interfaces.get(name) and name != _LOOPBACK_INTERFACE]
@@ -167,14 +167,13 @@ def check_private(public: Sequence[str], checks: Checks) -> None:
             "public_address",
             f"got the public address {', '.join(public)}, expected private ones, because weights travel unencrypted;"
             " start the job at an address in a private network or a VPN, or name such an interface in"
-            " GLOO_SOCKET_IFNAME",
+            " GLOO_SOCKET_IFNAME, and no other in NCCL_SOCKET_IFNAME, UCX_NET_DEVICES, nccl.conf or ucx.conf",
         )
 
 
 def public_addresses(address: str) -> list[str]:
     """Return the public ones among the addresses that carry weights if this host listens at `address`."""
-    interfaces = _interfaces()
-    of_libraries = [interfaces[name][0] for name in (interface_of(address), *_selected_interfaces())]
+    of_libraries = bound_addresses(interface_of(address), _interfaces())
     return [found for found in dict.fromkeys([address, *of_libraries]) if is_public(found)]
 
 

@@ -35,7 +35,7 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
     job = load_yaml_job(config, overrides, len(names), workers, resume=resume)
     train_args = ["-m", "gosgd", "train", config, *overrides]
     train_args += [] if resume == NOT_RESUMED else ["--resume", resume]
-    address = f"[{names[0]}]" if ":" in names[0] and job.method_traits.rendezvous == "c10d" else names[0]
+    address = f"[{names[0]}]" if ":" in names[0] and job.method_traits.rendezvous == "gosgd" else names[0]
     commands = [
         [*job.arguments(job.run.name, address, port, rank, name), *train_args] for rank, name in enumerate(names)
     ]

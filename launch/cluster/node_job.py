@@ -1,7 +1,7 @@
 """Describes a multi-node job (a YAML file or a script) for the SLURM and Kubernetes templates.
 
 Jobs use torchrun's `static` rendezvous if nodes can restart independently, because it keeps node ranks fixed. Jobs that
-rely on collectives use `c10d`, which restarts all workers together and reassigns their ranks.
+rely on collectives use `gosgd`, a signed `c10d`, which restarts all workers together and reassigns their ranks.
 """
 
 from abc import ABC, abstractmethod
@@ -155,8 +155,8 @@ class NodeJob(ABC):
             f"--max-restarts={self.limits.restarts}",
             f"--rdzv-id={name}",
         ]
-        if self.method_traits.rendezvous == "c10d":
-            endpoint_args = ["--rdzv-backend=c10d", f"--rdzv-endpoint={address}:{port}"]
+        if self.method_traits.rendezvous == "gosgd":
+            endpoint_args = ["--rdzv-backend=gosgd", f"--rdzv-endpoint={address}:{port}"]
             endpoint_args += [f"--local-addr={here}"] if here else []
             # Set is_host so that node 0 runs the TCPStore. torchrun would guess from DNS, which may match no node.
             is_host = int(rank == 0) if isinstance(rank, int) else f"$(({rank}==0))"

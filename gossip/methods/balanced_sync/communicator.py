@@ -107,12 +107,17 @@ def launch_failures_as_dist_errors() -> Iterator[None]:
 def nccl_options(options: Any, user_options: Any) -> Any:
     """Configure fresh NCCL options for an abortable process group, and return them.
 
-    Only stream and kernel tuning is copied from the user's options: `blocking` would prevent aborts, and `split_from`
-    needs all ranks of another group. The user's object is not modified, because several groups may share it.
+    Only the encryption key, the network and the tuning are copied from the user's options: `blocking` would prevent
+    aborts, and `split_from` needs all ranks of another group. The user's object is not modified, because several groups
+    may share it.
     """
     options.config.blocking = 0  # only a non-blocking communicator can be aborted at any time
     if isinstance(user_options, type(options)):
         options.is_high_priority_stream = user_options.is_high_priority_stream
+        if (key := getattr(user_options, "encryption_psk", None)) is not None:  # from torch 2.16
+            options.encryption_psk = key
+        if network_name := getattr(user_options.config, "net_name", None):
+            options.config.net_name = network_name
         for name in ("cga_cluster_size", "min_ctas", "max_ctas"):
             setattr(options.config, name, getattr(user_options.config, name))
     return options

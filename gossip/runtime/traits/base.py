@@ -133,8 +133,8 @@ class MethodTraits:
     """Whether the remaining workers finish the job after the loss of any host, or of the launcher."""
     servers: ClassVar[int] = 0
     """Number of server processes that the launcher starts beside the workers."""
-    rendezvous: ClassVar[Literal["static", "c10d"]] = "static"
-    """torchrun's rendezvous backend: `static` gives each host fixed ranks; `c10d` restarts all hosts on a failure."""
+    rendezvous: ClassVar[Literal["static", "gosgd"]] = "static"
+    """torchrun's rendezvous backend: `static` gives each host fixed ranks; `gosgd` restarts all hosts on a failure."""
     network: ClassVar[Literal["none", "sockets", "nixl", "process group"]] = "none"
     """The transport between workers on different hosts."""
     own_checkpoints_only = True

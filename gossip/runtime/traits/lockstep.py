@@ -37,7 +37,7 @@ class LockstepTraits(MethodTraits):
 
     steps_together = True
     collective = True
-    rendezvous = "c10d"
+    rendezvous = "gosgd"
     network = "process group"
     own_checkpoints_only = False
     _exchange: CollectiveParticipant

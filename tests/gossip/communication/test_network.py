@@ -37,6 +37,7 @@ def no_selected_interface(monkeypatch):
 def interfaces(monkeypatch):
     """Describe a host with a public interface and two private ones, which this machine does not have."""
     table = {"lo": ["127.0.0.1"], "eth0": ["11.0.0.1", "10.0.0.1"], "ib0": ["10.1.0.1"], "wg0": ["fd00::1"]}
+    table |= {"eth0:1": ["10.2.0.1"], "en1": ["10.3.0.1", "2600::1"]}
     monkeypatch.setattr(network, "_interfaces", lambda: table)
 
 
@@ -63,6 +64,13 @@ def test_addresses_that_are_public(kind):
         ("11.0.0.1", {"UCX_NET_DEVICES": "mlx5_0:1,ib0"}, "10.1.0.1", []),
         ("10.1.0.1", {"GLOO_SOCKET_IFNAME": "ib0", "NCCL_SOCKET_IFNAME": "eth0"}, "10.1.0.1", ["11.0.0.1"]),
         ("10.1.0.1", {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "^lo,eth0"}, "10.1.0.1", []),
+        ("10.1.0.1", {"NCCL_SOCKET_IFNAME": "^lo"}, "10.1.0.1", ["11.0.0.1"]),
+        ("10.1.0.1", {"NCCL_SOCKET_IFNAME": "eth"}, "10.1.0.1", ["11.0.0.1"]),
+        ("10.1.0.1", {"UCX_NET_DEVICES": "^ib0"}, "10.1.0.1", ["11.0.0.1"]),
+        ("10.2.0.1", {}, "10.2.0.1", ["11.0.0.1"]),  # NCCL and UCX bind the device of an alias
+        ("10.2.0.1", {"NCCL_SOCKET_IFNAME": "eth0:1", "UCX_NET_DEVICES": "mlx5_0:1"}, "10.2.0.1", ["11.0.0.1"]),
+        ("10.3.0.1", {}, "10.3.0.1", []),
+        ("10.3.0.1", {"NCCL_SOCKET_FAMILY": "AF_INET6"}, "10.3.0.1", ["2600::1"]),
     ],
 )
 def test_address_of_the_first_host(interfaces, monkeypatch, first_host, variables, address, public):
@@ -106,3 +114,13 @@ def test_a_store_for_this_machine_leaves_its_port_free_at_other_addresses(host):
         store = network.serve_store(network.address_towards(host), port)
         assert store.add("count", 3) == 3
         socket.create_server(("127.0.0.2", port)).close()
+
+
+def test_the_files_of_a_site_select_the_interfaces_and_are_checked(interfaces, monkeypatch, tmp_path):
+    (tmp_path / ".nccl.conf").write_text("# NCCL_SOCKET_IFNAME=wg0\nNCCL_DEBUG=WARN\nNCCL_SOCKET_IFNAME=eth\n")
+    (tmp_path / "ucx.conf").write_text("UCX_NET_DEVICES = mlx5_0:1\n")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert network.public_addresses("10.1.0.1") == ["11.0.0.1"]
+    network.bind_nccl("10.1.0.1")
+    nixl._select_devices("10.1.0.1", True)
+    assert (os.environ["NCCL_SOCKET_IFNAME"], os.environ["UCX_NET_DEVICES"]) == ("eth", "mlx5_0:1")

@@ -96,7 +96,7 @@ def test_the_first_pod_hosts_the_rendezvous(job, monkeypatch, kind, variable):
     for rank, is_host in (("0", "1"), ("2", "0")):
         words = run_pod(job, script, 'echo "$@"', **first, **{variable: rank}).stdout.split()
         config, *_ = config_from_args(parse_args(words[2:]))
-        assert (config.rdzv_backend, config.rdzv_endpoint) == ("c10d", "small-0.small:29500")
+        assert (config.rdzv_backend, config.rdzv_endpoint) == ("gosgd", "small-0.small:29500")
         assert (config.max_nodes, config.nproc_per_node, config.rdzv_configs["is_host"]) == (3, 8, is_host)
 
 

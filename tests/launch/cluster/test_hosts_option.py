@@ -1,5 +1,7 @@
 """`gosgd train --hosts`: the printed torchrun commands, and `--run`."""
 
+import os
+import pickle
 import re
 import shlex
 import socket
@@ -10,8 +12,9 @@ from support.commands import Command
 from support.interpreters import python
 from support.launching import environment
 from support.ports import free_port
-from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous import RendezvousParameters, RendezvousStateError
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import create_backend
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 from torch.distributed.run import config_from_args, get_args_parser
 
 from gosgd.launch.cli.main import main
@@ -42,13 +45,13 @@ def test_each_host_gets_torchrun_command_with_node_rank_and_master_address(job, 
         assert given.training_script_args == ["train", "small.yaml", "train.steps=5"]
 
 
-def test_collective_method_uses_c10d_rendezvous(job, capsys):
+def test_collective_method_uses_the_signed_rendezvous(job, capsys):
     found = lines(
         capsys, "small.yaml", "exchange={method: persyn, tau: 5}", "--hosts", "[fe80::1],b", "--resume", "auto"
     )
     for rank, (host, line) in enumerate(found.items()):
         given = parse_torchrun(line)
-        assert (given.rdzv_backend, given.rdzv_endpoint, given.rdzv_id) == ("c10d", "[fe80::1]:29500", "small")
+        assert (given.rdzv_backend, given.rdzv_endpoint, given.rdzv_id) == ("gosgd", "[fe80::1]:29500", "small")
         assert given.local_addr == host, "the host's own name may resolve to the loopback interface"
         assert given.rdzv_conf == f"join_timeout=600,read_timeout=600,is_host={int(rank == 0)}"
         assert given.nproc_per_node == "2"
@@ -63,6 +66,28 @@ def test_the_c10d_rendezvous_connects_to_the_first_host_with_the_documented_time
         options = RendezvousParameters("c10d", config.rdzv_endpoint, config.run_id, 1, 1, **config.rdzv_configs)
         _, store = create_backend(options)
         assert store.timeout == timedelta(seconds=600)
+
+
+class MakesFolder:
+    def __reduce__(self):
+        return os.mkdir, ("unpickled",)
+
+
+def test_the_rendezvous_of_a_collective_job_unpickles_only_signed_states(job, capsys, monkeypatch):
+    monkeypatch.setenv("GOSGD_SECRET", "s" * 32)
+    with free_port() as port:
+        (line,) = lines(capsys, "small.yaml", "exchange={method: persyn}", "--hosts", f"127.0.0.1:{port}").values()
+        config, _, _ = config_from_args(parse_torchrun(line))
+        options = RendezvousParameters(
+            config.rdzv_backend, config.rdzv_endpoint, config.run_id, 1, 1, **config.rdzv_configs
+        )
+        handler = get_rendezvous_handler(options)
+        options.config["is_host"] = False
+        stranger, _ = create_backend(options)
+        stranger.set_state(pickle.dumps(MakesFolder()))
+        with pytest.raises(RendezvousStateError, match="wrong signature"):
+            handler.next_rendezvous()
+    assert not (job / "unpickled").exists()
 
 
 def test_run_flag_execs_torchrun_command_of_local_host(job):

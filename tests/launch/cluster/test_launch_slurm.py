@@ -246,7 +246,7 @@ def test_surviving_nodes_checkpoint_and_release_allocation_if_batch_host_fails(s
             "{method: balanced_sync}",
             ["--node-rank=$SLURM_NODEID", "--no-kill", "UCX_NET_DEVICES", "NCCL_SOCKET_IFNAME"],
         ),
-        ("{method: persyn, tau: 5}", ["--rdzv-backend=c10d", "--kill-on-bad-exit=1", "NCCL_SOCKET_IFNAME"]),
+        ("{method: persyn, tau: 5}", ["--rdzv-backend=gosgd", "--kill-on-bad-exit=1", "NCCL_SOCKET_IFNAME"]),
     ],
 )
 def test_sbatch_script_is_valid_bash_and_has_requested_directives(slurm, method, expected):

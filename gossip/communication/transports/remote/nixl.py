@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gosgd.gossip.communication.library_interfaces import UCX, device_of, setting
 from gosgd.gossip.communication.network import LOOPBACK, interface_of
 from gosgd.gossip.communication.transports.cuda_driver import Driver
 from gosgd.utils.errors import UserError
@@ -84,9 +85,10 @@ def _import_nixl_api() -> Any:
 def _select_devices(address: str, use_rdma: bool) -> None:
     """Restrict UCX to the interface of `address` and perhaps the RDMA ports, unless the user has listed devices."""
     # With its default, "all", UCX would also listen on every other IP interface.
-    if (selected := os.environ.get("UCX_NET_DEVICES", "")) in ("", "all"):
+    if (selected := setting(UCX)) in ("", "all"):
         ports = rdma_ports() if use_rdma or selected else []
-        os.environ["UCX_NET_DEVICES"] = ",".join([interface_of(address), *ports])
+        selected = ",".join([device_of(interface_of(address)), *ports])
+    os.environ[UCX] = selected
 
 
 def page_aligned_tensor(*shape: int, dtype: torch.dtype) -> Tensor:

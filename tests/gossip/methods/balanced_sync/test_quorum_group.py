@@ -103,3 +103,10 @@ def test_user_nccl_options_are_copied_but_forced_non_blocking():
     assert (taken.is_high_priority_stream, taken.config.max_ctas, taken.config.blocking) == (True, 8, 0)
     assert given.config.blocking == 1
     assert not nccl_options(new_options(), dist.ProcessGroupGloo._Options()).is_high_priority_stream
+
+
+def test_the_encryption_key_of_a_script_reaches_nccl():
+    if not hasattr(given := new_options(), "encryption_psk"):
+        pytest.skip("this build of torch cannot encrypt")
+    given.encryption_psk = "k" * 64
+    assert nccl_options(new_options(), given).encryption_psk == "k" * 64
