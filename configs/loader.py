@@ -1,7 +1,9 @@
 """Loads YAML files and bundled recipes, applies overrides, validates them, and dumps configurations to YAML."""
 
+import itertools
 import json
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,7 +23,7 @@ from gosgd.configs.schema_base import Config
 from gosgd.configs.secret_store import conceal, reveal
 from gosgd.configs.yaml_document import MAX_BYTES, SCALAR_RESOLVERS, TAG_PREFIX, Document, parse
 from gosgd.utils.errors import ConfigError, clip, describe, dotted, suggestion
-from gosgd.utils.secret_options import remember_secrets
+from gosgd.utils.secret_options import find_secrets, remember_secrets
 
 RECIPES = Path(__file__).parent
 RESOLVED_CONFIG_FILE = "config.resolved.yaml"
@@ -187,12 +189,25 @@ def dump(config: Config, concealed: bool = False) -> str:
     return _RESOLVED_HEADER + text if "${" in text else text
 
 
+_COMMENT = re.compile(r"#.*")
+_RANDOM_WORD = re.compile(r"(?=[A-Za-z]*\d)(?=\d*[A-Za-z])[A-Za-z\d]{20}")
+
+
 def conceal_text(text: str) -> str:
-    """Put placeholders in place of the secrets in a YAML text, which loses its comments if it has any secrets."""
+    """Put placeholders in place of the secrets in a YAML text, which loses its comments if they or it have secrets."""
     settings = parse(text, str).data
-    if (concealed := conceal(settings)) == settings:
+    if (concealed := conceal(settings)) == settings and not any(map(_may_hold_secret, _COMMENT.findall(text))):
         return text
     return _RESOLVED_HEADER * text.startswith(_RESOLVED_HEADER) + dump_settings(concealed)
+
+
+def _may_hold_secret(comment: str) -> bool:
+    """A comment has no syntax. So any word may name the next one, or be a credential by its looks."""
+    words = re.findall(r"""[^\s#:=,'"{}]+""", re.sub(r"\b(is|was)\b", "", comment))
+    return bool(
+        find_secrets([comment, *({name: value} for name, value in itertools.pairwise(words))])
+        or any(map(_RANDOM_WORD.search, words))
+    )
 
 
 def holds_settings(path: Path, text: str) -> bool:

@@ -80,8 +80,8 @@ class Train(Config):
     """
 
     alternatives = ("steps", "epochs")  # mutually exclusive options
-    steps: int | None = Field(default=None, ge=1)
-    epochs: float | None = Field(default=None, gt=0)
+    steps: int | None = Field(default=None, ge=1, le=10**15)
+    epochs: float | None = Field(default=None, gt=0, le=10**9)
     stop: Literal["each", "total"] = "total"
     precision: PrecisionName = "auto"
     compile: bool | Literal["reduce-overhead"] = False

@@ -27,20 +27,24 @@ CHECKS = {
     "wrong_tokenizer": "A pretrained language model would get token ids that its own tokenizer does not produce.",
     "different_held_out_data": "The workers hold different held-out sets, and the metrics would cover only one.",
     "incomplete_final_model": "A worker has finished training, but neither its last message nor a checkpoint has"
-    " brought its weights into the final model. The model is saved all the same.",
+    " brought its weights into the final model. A launcher saves the model all the same, and `close()` raises.",
     "inexact_recovery": "After a restart or a resume, `gosgd run` has not restored some of the script's state, or the"
-    " script has saved the wrong weights. The job finishes and saves its results all the same.",
+    " script has saved the wrong weights. The job finishes and saves its results all the same. A resume that would"
+    " begin again at step 0 stops at once.",
     "loaded_weights": "The script loads weights during training, as in a roll-back, but `p2p`, `async_diloco` or"
-    " `exchange.trace` cannot keep them, or only some workers of a collective method load them.",
+    " `exchange.trace` cannot keep them, or only some workers of a collective method load them. Or it"
+    " overwrites trained weights in place, which the outer optimizer of DiLoCo would amplify.",
     "low_precision_weights": "An optimizer of gosgd or PyTorch would update 16-bit weights, and lose small updates to"
     " rounding.",
     "no_volume": "`gosgd launch kubernetes` would put the run directory on storage that is deleted with its pod.",
     "public_address": "Weights would travel unencrypted to or from a public IP address.",
     "renumbered_encoding": "`train.init_from` would load weights for classes or features that now have other indices.",
     "separate_models": "The topology never brings some workers together, so they would train separate models.",
-    "unexchanged_tensors": "Training changes a parameter that is not exchanged, or never steps the exchange.",
+    "unexchanged_tensors": "Training changes a parameter or buffer that is not exchanged, or never steps the exchange.",
     "unreachable_workers": "Workers of an asynchronous job have started on different hosts, but cannot reach each other"
     " within `exchange.start_timeout_s`, or have finished the job on separate sides of a network partition.",
+    "unsaved_best_model": "The model with the best score of `train.monitor` could not be written. The job finishes and"
+    " saves its final model all the same.",
     "selection_on_test_data": "`train.monitor` would select the best model on the test set, so its test score would be"
     " too optimistic.",
     "omitted_held_out_data": "With the partition `own`, the process that evaluates cannot load the held-out set of"
@@ -50,10 +54,11 @@ CHECKS = {
     "different_training_data": "The workers would divide one training set among them, but they have different ones.",
     "same_samples": "The workers of a loop compute identical gradients, so they train on the same samples.",
     "stream_position": "After a resume, an `IterableDataset` yields other samples than it did before, or a loop's own"
-    " data begins again.",
-    "schedule_position": "After a resume, a learning rate schedule that a loop counts by itself begins again.",
+    " data begins again at two resumes in a row.",
+    "schedule_position": "A learning rate schedule that a loop counts by itself begins again at two resumes in a row.",
     "different_learning_rates": "The workers of a loop have different learning rates at the same step.",
-    "collapsed_learning_rate": "The `schedulers=` of a loop bring the learning rate close to zero early in the job.",
+    "collapsed_learning_rate": "The `schedulers=` of a loop are laid out for its number of epochs, or make the learning"
+    " rate too small to change a weight early in the job.",
     "batches_per_step": "A loop that counts epochs draws another number of batches per step than it has declared.",
     "late_workers": "The length of an epoch or the scale of the targets depends on the data of a worker that has not"
     " loaded it in time.",

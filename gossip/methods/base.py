@@ -176,6 +176,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Return whether the method has state or messages in flight that a load of other weights would outdate."""
         return False
 
+    def _has_outer_optimizer(self) -> bool:
+        """Return whether the method moves the weights by another multiple of the workers' mean update than 1."""
+        return False
+
     def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
         """Adapt that state to `LoadWatch.loads`, and return the tensors for which this was possible."""
         return []
@@ -279,8 +283,25 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self._reject_load(f"weights were loaded around step {self.steps}")
         elif unkept and (is_last or not ends_step or not rejects_loads):
             watch.warn(f"weights were loaded at step {self.steps}")
-        if ends_step:
-            watch.end_step(is_last)
+        if ends_step and (jumped := watch.end_step(is_last)):
+            self._report_jumps(jumped)
+
+    def _report_jumps(self, indices: list[int]) -> None:
+        """A parameter that no optimizer trains, such as an EMA, can only change outside the optimizer."""
+        optimizers = self._runtime.added.tensors.optimizers
+        trained = {id(one) for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}
+        tensors = [self.flat.tensors[index] for index in indices]
+        if not (names := [tensor.name for tensor in tensors if not trained or id(tensor.whole) in trained]):
+            return
+        event = f"{names[0]!r} was changed abruptly outside the optimizer"
+        if not (trained and self._has_outer_optimizer()):
+            self._warn_about_load(event)
+            return
+        self.job.checks.fail(
+            "loaded_weights",
+            f"{event}, but the exchange takes that for a local update, which its outer optimizer scales; call"
+            " load_state_dict on all workers at the same step instead, or set weights before or after the training",
+        )
 
     def _warn_about_load(self, event: str) -> None:
         if self._load_watch is not None:

@@ -50,6 +50,7 @@ class PeerExchange(Exchange):
     queue: Peers[Any]
     _final_model_sharing: FinalModelSharing | None = None
     _averaged_along_chain: Sequence[WorkerId] = ()
+    _finished_but_missing: Sequence[int] = ()
     _last_loads: Sequence[tuple[slice, Tensor]] = ()
 
     @abstractmethod
@@ -186,6 +187,17 @@ class PeerExchange(Exchange):
         self.abandon()
         return False
 
+    def close(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        holds_consensus = super().close(timeout_s, stay)
+        # A launcher reports this itself, after the script has saved the model.
+        if holds_consensus and stay and self._finished_but_missing and not self.job.supervised:
+            self.job.checks.fail(
+                "incomplete_final_model",
+                f"workers {self._finished_but_missing} have finished training, but their last weights have not arrived,"
+                " so the consensus lacks them; resume from your last checkpoints",
+            )
+        return holds_consensus
+
     def _leave_and_find_missing_workers(self, timeout_s: float, stay: bool) -> bool:
         if self._left or self._closed:
             return self.holds_consensus
@@ -197,6 +209,10 @@ class PeerExchange(Exchange):
             self.missing_workers = [rank for rank in range(self.transport.capacity) if shard.any(rank in missing)]
             if missing and not self.transport.deadline.has_checkpoints:
                 log.warning("the final model lacks the last weights of workers %s", self.missing_workers)
+                finishes = {one.rank: self.transport.status_of(one).finish for one in self.transport.members()}
+                self._finished_but_missing = [
+                    rank for rank in self.missing_workers if finishes.get(rank) == StopReason.ALL_STEPS_DONE
+                ]
         return self.holds_consensus
 
     def _is_missing(self, worker_id: WorkerId, was_present: bool) -> bool:

@@ -5,7 +5,14 @@ import logging
 from torch import Tensor
 
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.added_tensors import REASON_OUTSIDE_MODEL, REASON_UNFROZEN, AddedTensor, AddedTensorFinder
+from gosgd.gossip.runtime.lifecycle.gathering import share_with_neighbors
+from gosgd.gossip.weights.added_tensors import (
+    REASON_MODIFIED,
+    REASON_OUTSIDE_MODEL,
+    REASON_UNFROZEN,
+    AddedTensor,
+    AddedTensorFinder,
+)
 from gosgd.gossip.weights.sharded_replicas import local_part
 from gosgd.gossip.weights.tensor_pieces import checksum
 
@@ -30,14 +37,17 @@ class AddedTensorSearch:
         harmless_reasons: `AddedTensor.reason` values that need no warning, because such tensors stay equal on all
             workers.
         stopping_reasons: those that stop the job. For the others, the copies may well be equal, or meant to differ.
+        compares_copies: whether to stop the job if such copies, or buffers of another dtype, do differ.
     """
 
     exchanges_added_tensors = False
+    compares_copies = False
 
     def __init__(self, job: Job, tensors: AddedTensorFinder) -> None:
         self._job = job
         self._reported_reasons: set[str] = set()
         self._first_checksums: dict[str, int] = {}
+        self._modified: dict[str, AddedTensor] = {}
         self.tensors = tensors
         self.harmless_reasons: set[str] = set()
         self.stopping_reasons = set(_FIXES)
@@ -56,7 +66,28 @@ class AddedTensorSearch:
     def after_step(self, process_steps: int) -> None:
         is_early_step = process_steps in (1, 2, 4, 8, 16)
         if is_early_step or process_steps % _SEARCH_INTERVAL_STEPS == 0:
-            self.update(compare_values=is_early_step or process_steps % _FROZEN_CHECK_INTERVAL_STEPS == 0)
+            compare_values = is_early_step or process_steps % _FROZEN_CHECK_INTERVAL_STEPS == 0
+            self.update(compare_values)
+            if compare_values and self.compares_copies and REASON_MODIFIED not in self.harmless_reasons:
+                self._compare_copies(process_steps)
+
+    def _compare_copies(self, process_steps: int) -> None:
+        """A single number is left out, because it may follow the job's step, at which asynchronous workers differ."""
+        candidates = [*self._modified.values(), *self.tensors.buffers_of_other_dtypes()]
+        tensors = {one.name: tensor for one in candidates if (tensor := one.find()) is not None and tensor.numel() > 1}
+        checksums = {name: int(checksum(local_part(tensor))) for name, tensor in tensors.items()}
+        changed = {name: one for name, one in checksums.items() if self._first_checksums.setdefault(name, one) != one}
+        if not changed:
+            return
+        for theirs in share_with_neighbors(self._job, f"copies-{process_steps}", changed).values():
+            if names := [name for name, value in changed.items() if theirs.get(name, value) != value]:
+                self.compares_copies = False
+                self._job.checks.fail(
+                    "unexchanged_tensors",
+                    f"the tensor {names[0]!r} changes during training, but is not exchanged, so the workers' copies"
+                    " differ; leave it unfrozen, give it the dtype of the weights, or list it in exchange.local",
+                )
+                return
 
     def update(self, compare_values: bool) -> None:
         """Look for tensors that change but are not exchanged, unless the job can never have a second worker."""
@@ -69,6 +100,8 @@ class AddedTensorSearch:
                 self._report_not_exchanged(added_tensor)
 
     def _report_not_exchanged(self, added: AddedTensor) -> None:
+        if added.reason == REASON_MODIFIED:
+            self._modified[added.name] = added
         if added.reason in self._reported_reasons or added.reason in self.harmless_reasons:
             return
         problem = f"the tensor {added.name!r} {added.reason}. It is not exchanged, so each worker keeps its own copy"

@@ -80,6 +80,17 @@ class AddedTensorFinder:
                     )
         return [*added_tensors, *self._find_weight_copies(names_by_id)]
 
+    def buffers_of_other_dtypes(self) -> Iterator[AddedTensor]:
+        """Yield the model's saved floating-point buffers that do not fit into the flat vector."""
+        model, local_ids = self._modules[0], self._flat.local_ids()
+        for name, buffer in model.named_buffers():
+            is_apart = (
+                _is_dense_float(buffer) and buffer.dtype != self._flat.vector.dtype and id(buffer) not in local_ids
+            )
+            owner, _, key = name.rpartition(".")
+            if is_apart and key in model.get_submodule(owner).state_dict(keep_vars=True):
+                yield AddedTensor(name, partial(_identity, buffer), REASON_MODIFIED)
+
     def _exchange_reason(self, name: str, parameter: Tensor, compare_values: bool) -> str:
         if parameter.requires_grad:
             return REASON_UNFROZEN

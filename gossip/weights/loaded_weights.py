@@ -28,7 +28,7 @@ class _UncopiedHook(partial[None]):
 
 
 class LoadWatch:
-    """Tracks `load_state_dict` on a model and its submodules, and warns about other abrupt changes.
+    """Tracks `load_state_dict` on a model and its submodules, and notices other abrupt changes.
 
     Attributes:
         loads: for each loaded tensor, by its index in `flat.tensors`, whether its values have changed.
@@ -147,12 +147,12 @@ class LoadWatch:
         self._possible_habits -= single_loads
         return bool(single_loads)
 
-    def end_step(self, is_last: bool) -> None:
+    def end_step(self, is_last: bool) -> list[int]:
+        """Return the parameters that the script has recently changed abruptly without loading them."""
         self._streaks = Counter({index: self._streaks[index] + 1 for index in self._loaded_in_step})
         self._loaded_in_step = set()
         self._remove_update_hook()
-        if name := self._jumps.end_step(is_last):
-            self.warn(f"{name!r} was changed abruptly outside the optimizer")
+        return self._jumps.end_step(is_last)
 
     def warn(self, event: str) -> None:
         if not self._has_warned:

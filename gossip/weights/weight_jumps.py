@@ -25,7 +25,6 @@ class JumpDetector:
 
     def __init__(self, flat: FlatParameters) -> None:
         self._vector = flat.vector
-        self._names = list(flat.parameter_shapes)
         generator = torch.Generator().manual_seed(0)
         indices = [
             start + torch.randint(shape.numel(), (_SAMPLE_SIZE,), generator=generator, device="cpu")
@@ -57,8 +56,8 @@ class JumpDetector:
     def _read(self) -> Tensor:
         return self._vector.index_select(0, self._indices).view(-1, _SAMPLE_SIZE)
 
-    def end_step(self, is_last: bool) -> str | None:
-        """Return the name of a parameter that has jumped. Steps are examined in batches, so this comes late."""
+    def end_step(self, is_last: bool) -> list[int]:
+        """Return the indices of the parameters that have jumped. Steps are examined in batches, so this comes late."""
         self._history.append((self._sample, self.change))
         self.change = self._earlier_change = torch.zeros_like(self.change)
         if is_last:
@@ -66,9 +65,12 @@ class JumpDetector:
         if is_last or len(self._history) >= _BATCH_STEPS:
             self._examine_history()
         if self._any_jump is None or not (is_last or self._any_jump.ready()):
-            return None
+            return []
         has_jumped, self._any_jump = self._any_jump.read(), None
-        return self._names[int(self._jumps.argmax())] if has_jumped else None
+        if not has_jumped:
+            return []
+        jumps, self._jumps = self._jumps, torch.zeros_like(self._jumps)
+        return jumps.nonzero().flatten().tolist()
 
     def _examine_history(self) -> None:
         samples, changes = (torch.stack(column).float() for column in zip(*self._history, strict=True))

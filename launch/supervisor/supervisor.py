@@ -21,6 +21,7 @@ from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.health.recovery import reported_divergence
+from gosgd.gossip.runtime.lifecycle.resume_request import CAN_RESUME_ENV, is_resume_requested
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import choose_tensor_directory
 from gosgd.gossip.runtime.traits.base import Failure, JobCannotContinueError, Reaction
 from gosgd.launch.diagnosis.crashes import CrashAnalyzer
@@ -190,6 +191,7 @@ class Supervisor:
         """Create or join the job, run its processes until all have exited, and return the global step."""
         self._enter_job()
         environment = {**self.plan.environment, OVERLOAD_ENV: str(self._hang_timeouts.cpu_load_factor)}
+        environment[CAN_RESUME_ENV] = str(int(self._membership.can_restart_job()))
         self.plan = dataclasses.replace(self.plan, environment=environment)
         self._workers = [self._create_process(rank) for rank in self._membership.ranks]
         servers = [self._create_process(None) for _ in range(self._membership.servers)]
@@ -233,6 +235,7 @@ class Supervisor:
             self.plan.directory.check_still_ours(now=bool(failures))
             if failures:
                 self._handle_failures(failures)
+            self._resume_if_requested()
             self._notify_workers_started()
             self._progress.update()
             self._check_for_hangs()
@@ -242,6 +245,18 @@ class Supervisor:
             self._callback.poll(self._workers)
             time.sleep(_POLL_INTERVAL_S * self._hang_timeouts.cpu_load_factor)
         self._stop_processes(_FINAL_SAVE_TIMEOUT_S)  # the parameter server saves and exits once all workers have left
+
+    def _resume_if_requested(self) -> None:
+        if not (any(worker.done for worker in self._workers) and is_resume_requested(self._shm_dir)):
+            return
+        if self._view.is_ending() or not self._membership.can_restart_job():
+            return
+        self._shut_down_gracefully()
+        if not (self.interrupted or self._view.is_ending()):
+            self._begin_new_job(time.monotonic())
+        else:
+            for worker in self._workers:
+                worker.done = True
 
     def _notify_workers_started(self) -> None:
         worker_ids = self._view.members()
@@ -324,7 +339,7 @@ class Supervisor:
     def _handle_clean_exit(self, worker: WorkerProcess, rank: int) -> None:
         """Handle a worker that exited without an error. If it did so before training ended, log that it left."""
         has_joined = self._view.has_joined(rank)
-        if has_joined and not self._view.left_early(rank):
+        if has_joined and (not self._view.left_early(rank) or is_resume_requested(self._shm_dir)):
             return
         self._log_event("leave", worker)
         self._progress.print_line(f"{worker.name} left")
@@ -454,8 +469,8 @@ class Supervisor:
         self._membership.leave()
         self._enter_job()
         self.plan = dataclasses.replace(self.plan, resume=True)
-        for worker in self._workers:
-            worker.reassign(self.plan, self._shm_dir, start_time)
+        for process in self._processes:
+            process.reassign(self.plan, self._shm_dir, start_time)
         self._progress.attach_to_job(self._shm_dir)
         self._callback.prepare(self._shm_dir)
 

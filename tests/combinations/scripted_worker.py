@@ -55,6 +55,13 @@ class ScriptedWorker:
     def close(self):
         return self.weights() if self.exchange.close() else None
 
+    def train_until_stopped(self, steps, scale):
+        try:
+            self.train(steps, scale)
+        except ValueError as error:
+            return str(error)
+        return ""
+
     # ---- ways to load weights
 
     def load_state_dict(self, seed):

@@ -83,13 +83,16 @@ def test_loaded_weights_stay_loaded(start, subtests, name, load, workers):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)
 @pytest.mark.in_ci("streaming_diloco", "gosgd")
-def test_habits_get_no_warning_and_a_reset_works_or_gets_one(start, name):
+def test_habits_get_no_warning_and_a_reset_works_or_is_reported(start, name):
     team = start(EXCHANGES[name])
     for habit in ("clip", "prune", "perturb_and_restore", "evaluate_other_weights"):
         team.ask("train", 16, 1.0, habit)
     assert not any(team.ask("warnings"))
     team.ask("train", 4, 0.0)
     team.ask("reset")
+    if "diloco" in name and any(errors := team.ask("train_until_stopped", 20, 0.0)):
+        assert all("add loaded_weights to run.allow" in error for error in errors)
+        return
     team.ask("train", 4, 0.0)
     assert distance(team.ask("close"), {"head.weight": 0}) < 1e-5 or all(team.ask("warnings"))
 

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gosgd.configs.loader import conceal_text
 from gosgd.configs.secret_store import SECRETS_FILE, check_revealed, conceal, reveal, write_config
 from gosgd.utils import secret_options
 from gosgd.utils.errors import ConfigError
@@ -98,3 +99,22 @@ def test_a_mask_is_never_used_as_a_value(tmp_path):
         with pytest.raises(ConfigError, match="got a masked secret, expected its value; set the option again"):
             check_revealed(reveal(masked, tmp_path))
     check_revealed({"prompt": "Keep the <secret> to yourself"})
+
+
+@pytest.mark.parametrize(
+    "comment",
+    [
+        "old: hf_abcdefghijklmnopqrstuvwxyzABCDEFGH",
+        "api_key: hunter22",
+        "the password is swordfish",
+        "https://me:swordfish@example.org",
+        "for W&B 4f9a1c0b7d2e4f9a1c0b7d2e4f9a1c0b7d2e4f9a",
+    ],
+)
+def test_a_comment_with_a_secret_is_not_stored(comment):
+    assert conceal_text(f"name: job  # {comment}\n") == "name: job\n"
+
+
+def test_other_comments_are_stored():
+    text = "# One token per byte, and the key idea is gossip.\nname: job  # pad_token: none\n"
+    assert conceal_text(text) == text

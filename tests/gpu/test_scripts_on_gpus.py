@@ -165,7 +165,7 @@ def test_failure_without_gradient_backup_restarts_from_survivor_weights(job, ful
 
 
 def test_rank_failure_drops_and_logs_one_gradient_if_backups_and_restarts_are_unavailable(job, full):
-    job.under_gosgd(f"{full('view')} die=1", f"--restarts 0 {EQUAL}")
+    job.under_gosgd(f"{full('view')} die=1", f"--restarts 0 --allow inexact_recovery {EQUAL}")
     assert f"step {FAULT_STEP} lacks the gradient of rank 0" in job.output
     check_weights(job, in_one_process(lambda step: [] if step == FAULT_STEP else without_last_rank(2)(step)))
 

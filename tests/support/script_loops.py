@@ -108,6 +108,8 @@ def scheduled(worker, kind, stop_at=None):
         "restarts": lambda: lr_scheduler.CosineAnnealingWarmRestarts(optimizer, worker.total_steps // 3),
         "inverse_time": lambda: lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step)),
     }.get(kind.removesuffix("_in_state").removesuffix("_own"), lambda: lr_scheduler.ExponentialLR(optimizer, 0.5))()
+    if kind == "cosine_per_epoch":
+        worker.batches(regression(64), batch_size=4)
     if kind.endswith("_own"):
         scheduler.arguments = argparse.Namespace()  # which a checkpoint cannot store
     is_attached = not kind.endswith(("_in_state", "_own"))

@@ -7,11 +7,12 @@ from collections.abc import Iterator, Sequence
 from torch import nn
 
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.runtime.lifecycle.resume_request import request_resume
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.loop.batch_checks import GradientComparison
 from gosgd.trainers.loop.context import LoopContext
-from gosgd.trainers.loop.learning_rate_checks import CollapseWatch, RateComparison
+from gosgd.trainers.loop.learning_rate_checks import CollapseWatch, RateComparison, check_epoch_schedulers
 from gosgd.trainers.loop.restart_checks import OwnLoaders
 from gosgd.trainers.loop.state import LoopTrainingState
 from gosgd.utils.checks import Checks
@@ -38,13 +39,15 @@ class LoopChecks:
         self._progress, self._modules, self._checks = context.progress, modules, job.checks
         self._resume_checks = Checks(job.checks.allowed)  # which raise at once: a checkpoint would store the mistake
         self._own_loaders: OwnLoaders | None = None
+        self._job, self._has_requested_resume = job, False
         self._miscounted_steps = 0
         self.gradients = GradientComparison(flat.parameters, job, shard)
         self._rates: RateComparison | None = None
         if exchange is not None:
-            state.optimizers.after_advance = CollapseWatch(
-                state.optimizers.step_schedulers, state.steps, job.checks
-            ).observe
+            optimizers = state.optimizers
+            check_epoch_schedulers(optimizers.step_schedulers, run.train.epochs, state.steps, job.checks)
+            if optimizers.step_schedulers:
+                optimizers.after_advance = CollapseWatch(optimizers.all, state.steps, job.checks).observe
         if exchange is not None and job.workers > 1:
             attempt = 0 if exchange.traits.rejoins else exchange.me.generation
             self._rates = RateComparison(exchange.job, state.optimizers.all, state.steps, attempt)
@@ -68,6 +71,7 @@ class LoopChecks:
             return
         self._check_data_position(position)
         self._check_schedule_position(position)
+        self._test_suspicions()
         self._check_batches_per_step()
         if self._rates is not None:
             self._rates.end_iteration(position)
@@ -75,6 +79,23 @@ class LoopChecks:
     def end(self) -> None:
         if self._rates is not None:
             self._rates.close()
+
+    def _suspect(self, check: str, problem: str) -> None:
+        """A finished job has often ended a cycle, so its extension proves nothing."""
+        state = self._state
+        if not state.is_extended and check not in self._checks.allowed and state.suspicions.is_proved(check):
+            self._resume_checks.fail(check, problem)
+
+    def _test_suspicions(self) -> None:
+        """Have the launcher resume the job once more, from a step at which no cycle begins."""
+        state, suspected = self._state, self._state.suspicions.current
+        if not suspected or self._has_requested_resume or not state.iterations:
+            return
+        state.inputs.read_pending()
+        first_values = {"schedule_position": state.first_rates, "stream_position": state.inputs.first}
+        if not all(first_values[check].value and first_values[check].is_current for check in suspected):
+            self._has_requested_resume = True
+            request_resume(self._job)
 
     def _check_data_position(self, position: int) -> None:
         state = self._state
@@ -85,7 +106,7 @@ class LoopChecks:
         else:
             has_begun_again, self._own_loaders = self._own_loaders.have_begun_again(), None
         if has_begun_again:
-            self._resume_checks.fail(
+            self._suspect(
                 "stream_position",
                 f"the loop's data begins again at step {position}, so samples would be repeated and others skipped;"
                 " pass a DataLoader to worker.batches, keep the position of another loader in the state= of"
@@ -97,7 +118,7 @@ class LoopChecks:
         # Reading a rate that is a tensor would wait for the device.
         rates = [group["lr"] for group in state.optimizers.unscheduled_groups() if isinstance(group.get("lr"), float)]
         if state.first_rates.observe(position, list(map(float, rates))) and state.is_restored and not state.iterations:
-            self._resume_checks.fail(
+            self._suspect(
                 "schedule_position",
                 f"the learning rate is that of the job's first step again at step {position}, so its schedule has begun"
                 " again; compute it from worker.step, or keep its counter in the state= of worker.attach",

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Sequence
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import CosineAnnealingLR, CyclicLR, LRScheduler
+from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler, MultiStepLR, PolynomialLR
 
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.gathering import share_with_neighbors
@@ -15,10 +15,15 @@ from gosgd.utils.checks import Checks
 
 _COMPARED_POSITIONS = 32
 """Asynchronous workers skip positions, so each comparison covers several, of which two workers will share some."""
-_COLLAPSES = (0.0101, 0.1), (0.000101, 0.5)
-"""Fractions of the peak, each with the part of the run in which a schedule should not fall to it."""
+_NEGLIGIBLE_RATE = 1e-8
+"""As a fraction of the peak. If an update at the peak is as large as a weight, such an update is lost in float32."""
 _COLLAPSED_SHARE_OF_RUN = 0.05
 """A schedule with warm restarts passes through such low rates for a shorter time."""
+_MIN_STEPS_PER_EPOCH = 10
+_FIX = (
+    "because schedulers= advance in every step; attach a scheduler that counts epochs as epoch_schedulers=, and give"
+    " one that counts steps the length worker.total_steps"
+)
 
 
 def learning_rates(optimizers: Sequence[Optimizer]) -> list[float]:
@@ -90,20 +95,33 @@ class RateComparison:
             )
 
 
+def check_epoch_schedulers(schedulers: Sequence[LRScheduler], epochs: float | None, steps: int, checks: Checks) -> None:
+    """Stop the job if a scheduler that advances in every step has been given the job's length in epochs."""
+    if epochs is None or steps < _MIN_STEPS_PER_EPOCH * epochs or steps == epochs**2:  # that would be one epoch too
+        return
+    for scheduler in (inner for one in schedulers for inner in with_inner_schedulers(one)):
+        if _spans(scheduler, epochs):
+            checks.fail(
+                "collapsed_learning_rate",
+                f"{type(scheduler).__name__} is laid out for the job's {epochs:g} epochs, but would end after as many"
+                f" of its {steps} steps, {_FIX}",
+            )
+
+
+def _spans(scheduler: LRScheduler, epochs: float) -> bool:
+    if isinstance(scheduler, MultiStepLR):
+        return len(scheduler.milestones) > 1 and epochs / 2 <= max(scheduler.milestones) < epochs
+    if isinstance(scheduler, PolynomialLR):
+        return scheduler.total_iters == epochs
+    return isinstance(scheduler, CosineAnnealingLR) and scheduler.T_max == epochs
+
+
 class CollapseWatch:
-    """Notices a schedule that counts epochs but is advanced in every step, and so ends in the first half of the run.
+    """Notices learning rates that stay too small to change a weight, from the first quarter of the run on."""
 
-    Args:
-        schedulers: those that advance in every step.
-    """
-
-    def __init__(self, schedulers: Sequence[LRScheduler], total_steps: int, checks: Checks) -> None:
-        self._optimizers = [one.optimizer for one in schedulers if not isinstance(one, CyclicLR)]
-        self._is_cosine = any(
-            isinstance(inner, CosineAnnealingLR) for one in schedulers for inner in with_inner_schedulers(one)
-        )
-        self._total_steps, self._checks = total_steps, checks
-        self._peak = self._rate = 0.0
+    def __init__(self, optimizers: Sequence[Optimizer], total_steps: int, checks: Checks) -> None:
+        self._optimizers, self._total_steps, self._checks = optimizers, total_steps, checks
+        self._peak = 0.0
         self._low_steps = 0
         self.observe(0)
 
@@ -111,21 +129,15 @@ class CollapseWatch:
         """Call this for every position in turn."""
         if not self._optimizers:
             return
-        previous, rate = self._rate, max(learning_rates(self._optimizers))
-        self._peak, self._rate = max(self._peak, rate), rate
-        began = (position - self._low_steps + 1) / self._total_steps
-        is_low = any(rate < fraction * self._peak and began < part for fraction, part in _COLLAPSES)
-        decays_slowly = rate < previous and 2 * rate * position >= self._peak  # as 1 / t does, whose sum has no limit
-        self._low_steps = self._low_steps + 1 if is_low and not decays_slowly else 0
-        # A cosine schedule rises again after its end. A few such cycles are a schedule in their own right.
-        has_ended = self._is_cosine and rate < 1e-12 * self._peak and 4 * position < self._total_steps
-        if has_ended or self._low_steps > max(3, _COLLAPSED_SHARE_OF_RUN * self._total_steps):
+        rate = max(learning_rates(self._optimizers))
+        self._peak = max(self._peak, rate)
+        self._low_steps = self._low_steps + 1 if rate < _NEGLIGIBLE_RATE * self._peak else 0
+        if self._low_steps > max(3, _COLLAPSED_SHARE_OF_RUN * self._total_steps):
             self._optimizers = []
             self._checks.fail(
                 "collapsed_learning_rate",
                 f"the learning rate has fallen from {self._peak:.3g} to {rate:.3g} by step {position} of"
-                f" {self._total_steps}, because schedulers= advance in every step; attach a scheduler that counts"
-                " epochs as epoch_schedulers=, and give one that counts steps the length worker.total_steps",
+                f" {self._total_steps}, {_FIX}",
             )
-        elif not self._low_steps and 2 * position >= self._total_steps:
+        elif not self._low_steps and 4 * position >= self._total_steps:
             self._optimizers = []

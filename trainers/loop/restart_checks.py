@@ -48,6 +48,26 @@ class FirstValue:
         return self.period != period
 
 
+class Suspicions:
+    """Decides whether something that has begun again at a resume was forgotten, or has only ended a cycle there.
+
+    One resume cannot tell. So the job saves a checkpoint as soon as the new cycle is under way, and resumes from that.
+    A correct loop continues. One that begins again in the middle of its cycle has proved the mistake.
+
+    Attributes:
+        earlier: the checks that the previous resume has made suspect. Checkpoints store `current`.
+    """
+
+    def __init__(self) -> None:
+        self.earlier: set[str] = set()
+        self.current: set[str] = set()
+
+    def is_proved(self, check: str) -> bool:
+        """Record that the subject of a check has begun again at this resume."""
+        self.current.add(check)
+        return check in self.earlier
+
+
 class InputWatch:
     """Computes a checksum of what each iteration first passes to one of the modules. It cannot see compiled calls."""
 

@@ -25,7 +25,7 @@ from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
 from gosgd.trainers.loop.own_schedulers import OwnSchedulers
 from gosgd.trainers.loop.progress import LoopProgress
-from gosgd.trainers.loop.restart_checks import FirstValue, InputWatch
+from gosgd.trainers.loop.restart_checks import FirstValue, InputWatch, Suspicions
 from gosgd.trainers.loop.user_state import Generator, decode, encode, load_encoded
 from gosgd.trainers.run_files.worker_records import LOGGED_BY_WORKER
 from gosgd.trainers.torch_settings.profiling import StepProfiler
@@ -63,6 +63,7 @@ class LoopTrainingState(TrainingState):
     Attributes:
         data_wait: None in simulated time, and without `batches`.
         is_restored: whether a checkpoint was loaded.
+        is_extended: whether that checkpoint had completed a shorter job.
         inputs, first_rates: tell whether the loop's own data or schedule begins again after a resume.
     """
 
@@ -86,6 +87,8 @@ class LoopTrainingState(TrainingState):
         self.data_wait: DataWaitTimer | None = None
         self.is_restored = False
         self.inputs, self.first_rates = InputWatch(), FirstValue()
+        self.suspicions = Suspicions()
+        self.is_extended = False
         self.own_schedulers = OwnSchedulers()
         self._shard = Shard()
         self.optimizer_name = "+".join(type(optimizer).__name__ for optimizer in optimizers.all)
@@ -161,6 +164,8 @@ class LoopTrainingState(TrainingState):
         self.inputs.read_pending()
         return {
             "first_values": [dataclasses.asdict(one) for one in (self.inputs.first, self.first_rates)],
+            "suspicions": sorted(self.suspicions.current),
+            "is_complete": self.has_ended,
             "optimizer": encode(self.optimizers.state_dict()),
             "last_position": self._progress.last_position,
             "epoch_steps": self.epoch_steps,
@@ -185,6 +190,8 @@ class LoopTrainingState(TrainingState):
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
         self._load_positions(state)
         self.inputs.first, self.first_rates = (FirstValue(**one) for one in state.get("first_values", ({}, {})))
+        self.suspicions.earlier = set(state.get("suspicions", ()))
+        self.is_extended = state.get("is_complete", False)
         optimizer_state = decode(state["optimizer"]) | {"position": max(0, self._progress.last_position)}
         if not optimizer or not self.optimizers.load_state_dict(optimizer_state):
             _log.warning("the checkpoint is from a different optimizer: the optimizer state starts empty")

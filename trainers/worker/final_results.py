@@ -143,6 +143,8 @@ class FinalResults:
             # If a custom task also defines a metric such as `local_loss`, keep it and drop the per-worker average.
             local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
             write_summary(self._directory, summary, {**metrics, **local_metrics})
+        if self._monitor is not None:
+            self._monitor.check_best_is_saved()
         check_not_partitioned(exchange, self._directory, self._trainer.steps)
 
     def _export(self, is_saved: bool) -> None:

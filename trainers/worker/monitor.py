@@ -4,9 +4,12 @@ All state is on disk: the best score is saved with the best model, and later sco
 can therefore take over evaluation, and the count of evaluations without improvement survives a resume.
 """
 
+import contextlib
+import json
 import logging
 import math
 import shutil
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -22,6 +25,7 @@ from gosgd.trainers.checkpoints.best_model import (
 from gosgd.trainers.monitor_options import MonitorOptions
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import RunSummary
+from gosgd.utils.atomic_files import append_line
 
 _log = logging.getLogger("gosgd")
 
@@ -44,6 +48,7 @@ class BestModelMonitor:
         self._shard = exchange.job.shard or Shard()
         self._criterion = criterion
         self._temp_folder = directory.path / f".best-of-worker-{exchange.me.rank}"
+        self._unsaved_file = exchange.job.directory.path / "unsaved-best.jsonl"  # not on the disk, which may be full
         self._is_out_of_patience = False
         self.stops = False  # whether early stopping has been triggered
         self.stops_together = False  # whether all workers agreed to stop early at the same step
@@ -74,8 +79,19 @@ class BestModelMonitor:
                 replace_best_model(self._temp_folder, self._directory.best)
         except OSError as error:
             _log.warning("the model of step %d is the best so far, but cannot be saved in best/: %s", step, error)
+            with contextlib.suppress(OSError):
+                append_line(self._unsaved_file, json.dumps({"time": time.time(), "step": step, "value": metric_value}))
         finally:
             self._remove_temp_folder()
+
+    def check_best_is_saved(self) -> None:
+        """Call this at the end of the job. Until then, a better model may replace the one that could not be saved."""
+        if lost := [record["step"] for record in read_lines(self._unsaved_file) if self._is_new_best(record["value"])]:
+            self._exchange.job.checks.fail(
+                "unsaved_best_model",
+                f"the model of step {lost[-1]} was better than the one in best/, but could not be saved; free disk"
+                " space or repair the folder, and train again in a new run directory",
+            )
 
     def _remove_temp_folder(self) -> None:
         if self._shard.index == 0:

@@ -270,6 +270,7 @@ class WorkerServices:
             self._position = self.local.steps - 1  # one more step, because only the main worker may act on the event
         if self._position >= self.local.steps and self._backlog.must_continue():
             self._position = self.local.steps - 1
+        self.local.has_ended = self._position >= self.local.steps
         return bool(is_due)
 
     def _begin_step(self) -> None:

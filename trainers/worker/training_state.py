@@ -57,6 +57,7 @@ class TrainingState(ABC):
     epoch_steps: float | None = None  # set if that duration was given in epochs
     has_user_state = False  # whether a restarted worker needs `load_after_restart`
     averaged_steps = 0  # since the last call of `figures`; the worker counts them
+    has_ended = False  # whether the job has no steps left
     last_metrics: dict[str, float]
     profile: StepProfiler
     divergence_advice: str

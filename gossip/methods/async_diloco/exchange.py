@@ -128,6 +128,9 @@ class AsyncDiLoCo(PeerExchange):
 
     # ---- training steps
 
+    def _has_outer_optimizer(self) -> bool:
+        return (self.options.outer_lr, self.options.outer_momentum) != (1, 0)
+
     def step(self) -> None:
         """Send outer updates for the weight blocks scheduled for this step, and apply the peers' updates."""
         self.count_step()

@@ -30,7 +30,7 @@ from gosgd.gossip.methods.matrix.options import (
 )
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import Overlapping
-from gosgd.gossip.rules import UpdateRule
+from gosgd.gossip.rules import DiLoCo, UpdateRule
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
 from gosgd.gossip.rules.execution.runner import RuleRunner
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
@@ -258,6 +258,10 @@ class MatrixExchange(Overlapping):
             mass_ratio=float(local_mass / masses.values[self.job.rank]),
             masses=masses.values.tolist(),
         )
+
+    def _has_outer_optimizer(self) -> bool:
+        rule = self._rules and self._rules.rule
+        return isinstance(rule, DiLoCo) and (rule.outer_lr, rule.outer_momentum) != (1, 0)
 
     def _remembers_weights(self) -> bool:
         return self._may_use_center or super()._remembers_weights()

@@ -37,7 +37,8 @@ def train(*overrides):
     planned = plan(*overrides)
     planned.prepare_directory()
     try:
-        BuiltinRunner(planned.run, planned.directory, Job.from_environment(), resume=True).work()
+        BuiltinRunner(planned.run, planned.directory, job := Job.from_environment(), resume=True).work()
+        job.checks.raise_deferred()
     finally:
         planned.directory.release()
     return gosgd.open_run("run").summary
@@ -101,10 +102,12 @@ def test_changing_eval_samples_resets_best_model_tracking(caplog):
     assert "starts over after a change of eval_samples" in caplog.text
 
 
-def test_failed_save_of_best_model_is_logged_and_still_resets_early_stopping_patience(caplog):
+def test_failed_save_of_best_model_fails_the_job_at_its_end_and_still_resets_early_stopping_patience(caplog):
     train("train.steps=10")
     Path("run/.best-of-worker-0").touch()  # a file blocks the temporary folder of the best model
-    summary = train("train.steps=35", "train.monitor.patience=1")
+    with pytest.raises(ValueError, match="add unsaved_best_model to run"):
+        train("train.steps=35", "train.monitor.patience=1")
+    summary = gosgd.open_run("run").summary
     assert (summary["best"]["step"], summary["stopped_early"]) == (10, False)
     assert "step 20 is the best so far, but cannot be saved" in caplog.text
 

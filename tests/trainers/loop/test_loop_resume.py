@@ -1,9 +1,11 @@
 """A loop's own data and schedule continue after a resume as in an uninterrupted job, or else the job stops."""
 
+import re
 from pathlib import Path
 
 import pytest
-from support.loop_jobs import train_script
+from support.cyclic_loops import KINDS
+from support.loop_jobs import assert_same_weights, train, train_script
 
 pytestmark = pytest.mark.slow
 ARGUMENTS = "run.workers=1", "--resume", "auto"
@@ -13,12 +15,12 @@ def checkpoints():
     return sorted(Path("run/checkpoints").glob("*/step-*"))
 
 
-@pytest.mark.in_ci("*-cursor-*", "*-augmented-*", "*-counter-*", "*-early_batch-*")
+@pytest.mark.in_ci("*-cursor-4*", "*-augmented-4*", "*-counter-*", "*-early_batch-*")
 @pytest.mark.parametrize(
     ("function", "kind", "stop_at", "check"),
     [
         ("own_loader", "cursor", 4, "stream_position"),
-        ("own_loader", "cursor", 10, "stream_position"),
+        ("own_loader", "cursor", 9, "stream_position"),
         ("own_loader", "augmented", 4, "stream_position"),
         ("own_loader", "augmented", 8, "stream_position"),
         ("own_data", "early_batch", 4, "stream_position"),
@@ -28,10 +30,10 @@ def checkpoints():
 )
 def test_what_begins_again_stops_the_job_and_leaves_its_checkpoint(function, kind, stop_at, check, capfd):
     train_script(function, *ARGUMENTS, kind=kind, stop_at=stop_at)
-    saved = checkpoints()
+    (saved,) = checkpoints()
     train_script(function, *ARGUMENTS, kind=kind, stop_at=stop_at, code=2)
     assert f"add {check} to run.allow" in capfd.readouterr().err
-    assert checkpoints() == saved
+    assert saved in checkpoints()
 
 
 @pytest.mark.in_ci("*-by_step-*", "*-skips_ahead-*", "*-cyclic-*")
@@ -58,3 +60,19 @@ def test_a_stopped_job_continues_once_its_loader_is_passed_to_batches():
     train_script("own_loader", *ARGUMENTS, kind="augmented", stop_at=4)
     records = train_script("own_loader", *ARGUMENTS, kind="handed_over")
     assert records == train_script("own_loader", *ARGUMENTS, kind="skips_ahead", run="whole")
+
+
+@pytest.mark.in_ci("warm_restarts", "ema_every_few_steps")
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_correct_loop_is_resumed_and_extended_where_its_cycles_end(kind, capfd):
+    """The signal comes at the end of the first cycle, and the job is extended at the end of the second."""
+    loop = f"loop={{name: 'support.cyclic_loops:main', kind: {kind}}}"
+    settings = loop, "run.workers=2" if "ema" in kind else "run.workers=1", "--resume", "auto"
+    if "ema" in kind:
+        settings = "exchange={method: diloco, tau: 2}", *settings
+    for steps in (16, 16, 40):
+        train("run", f"train.steps={steps}", *settings)
+    assert not re.search("warning|WARNING|Error", capfd.readouterr().err)
+    if "total_steps" not in kind and "ema" not in kind:
+        train("whole", "train.steps=40", *settings)
+        assert_same_weights("run", "whole")

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from support.commands import main
 from support.loop_jobs import SIMULATED, train_script
 
 pytestmark = pytest.mark.slow
@@ -12,8 +13,8 @@ CASES = {
     "evaluate_in_state": ("scheduled", PERSYN, "different_learning_rates"),
     "main_in_state": ("scheduled", GOSGD, "different_learning_rates"),
     "delegating_own": ("scheduled", ["exchange.method=gosgd", "simulate.step_time=[1, 3]"], "different_learning_rates"),
-    "per_epoch": ("scheduled", ALONE, "collapsed_learning_rate"),
-    "cosine_per_epoch": ("scheduled", ALONE, "collapsed_learning_rate"),
+    "per_epoch": ("scheduled", [*ALONE, "train.steps=40"], "collapsed_learning_rate"),
+    "cosine_per_epoch": ("scheduled", [*ALONE, "train={epochs: 3}"], "collapsed_learning_rate"),
     "inverse_time": ("scheduled", [*ALONE, "train.steps=1500"], None),
     "restarts": ("scheduled", [*GOSGD, "train.steps=300"], None),
     "divided": ("own_data", REPLICATED, None),
@@ -32,8 +33,8 @@ def test_a_loop_is_stopped_if_and_only_if_its_learning_rates_are_wrong(kind, cap
 
 
 def test_a_resume_does_not_hide_a_collapsed_schedule():
-    records = train_script("scheduled", *ALONE, kind="per_epoch", code=2)
-    assert train_script("scheduled", *ALONE, "--resume", "auto", kind="per_epoch", code=2) == records
+    records = train_script("scheduled", *ALONE, "train.steps=40", kind="per_epoch", code=2)
+    assert train_script("scheduled", *ALONE, "train.steps=40", "--resume", "auto", kind="per_epoch", code=2) == records
 
 
 def test_a_stopped_job_continues_with_the_right_rates_once_its_scheduler_is_attached():
@@ -65,3 +66,11 @@ def test_a_loop_configures_logging_without_hiding_our_warnings(capfd):
     train_script("with_logging", *ALONE)
     assert Path("run/log.txt").read_text() == "ready\n"
     assert "a warning of ours" in capfd.readouterr().err
+
+
+@pytest.mark.in_ci("frozen")
+@pytest.mark.parametrize("kind", ["frozen", "buffer"])
+def test_a_tensor_that_drifts_apart_between_the_workers_stops_the_job(kind, capfd):
+    loop = f"loop={{name: 'support.cyclic_loops:with_unexchanged_average', kind: {kind}}}"
+    assert main(["train", "loop.yaml", "run.dir=run", loop, *PERSYN[:1], "train.steps=40"]) == 2
+    assert "'average' changes during training, but is not exchanged" in capfd.readouterr().err

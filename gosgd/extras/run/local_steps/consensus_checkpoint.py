@@ -4,7 +4,6 @@ It has no optimizer state, so that it works for any script. Like a restarted wor
 a fresh optimizer.
 """
 
-import logging
 from typing import NamedTuple
 
 from torch import Tensor
@@ -16,9 +15,8 @@ from gosgd.extras.run.ranks.status import Position
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
-
-_log = logging.getLogger("gosgd")
 
 
 class SavedConsensus(NamedTuple):
@@ -78,7 +76,7 @@ class ConsensusCheckpoint:
         about, state = file_format.read(self.path)
         return state.get("training", 1) == training and (not this_job or about.job == self._directory.job_number())
 
-    def progress(self, training: int, steps: Steps) -> Progress | None:
+    def progress(self, training: int, steps: Steps, checks: Checks) -> Progress | None:
         """Return the point where an earlier job stopped, or None if the script resumes from its own checkpoint.
 
         The result is also None if the training run has no checkpoint, or does not use load balancing.
@@ -90,9 +88,10 @@ class ConsensusCheckpoint:
         if self._file.has_loaded_file_of_run:
             return None
         if numbers is None or steps == "equal":
-            _log.warning(
-                "training restarts from step 0: without load balancing, a job can resume only from the script's own"
-                " checkpoint"
+            checks.fail(
+                "inexact_recovery",
+                "training would restart from step 0, because without load balancing a job can resume only from the"
+                " script's own checkpoint; let the script load one, or start a new run without --resume",
             )
             return None
         return Progress(Position(*numbers[:3]), *numbers[3:])

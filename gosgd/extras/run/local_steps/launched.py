@@ -118,7 +118,9 @@ class LaunchedTrainings(Trainings, Listener):
         """Return the progress saved by an earlier job, or None if the script resumes from its own checkpoint."""
         board, name = self.ranks.board, f"resumed-{self.next_number}"
         if not board.has(name):
-            board.put(name, pickle.dumps(self._checkpoint.progress(self.next_number, self.choices.steps)))
+            board.put(
+                name, pickle.dumps(self._checkpoint.progress(self.next_number, self.choices.steps, self._job.checks))
+            )
         progress: Progress | None = pickle.loads(board.get(name) or b"")
         # If all workers fail, the first one to restart loads the checkpoint, or newer weights that a worker published.
         is_of_this_job = bool(self.ranks.own.generation) and self._checkpoint.is_of(self.next_number, this_job=True)
@@ -283,7 +285,7 @@ class LaunchedTrainings(Trainings, Listener):
             saved = self.save(exchange)
             if saved and self.with_ddp is not None and self.newest.progress() is None:
                 _log.warning(
-                    "without load balancing, --resume auto restarts from step 0 unless the script loads a checkpoint"
+                    "without load balancing, --resume auto needs the script to load a checkpoint"
                     " of its own; the current weights are in %s",
                     self._files.checkpoint.path,
                 )

@@ -196,6 +196,6 @@ def simulated_host():
             patch.setattr(ranks, name, lambda path: None)
         patch.setattr(roll_call, "QuorumGroup", SimulatedGloo)
         patch.setattr(roll_call.Team, "connect", lambda team, *arguments: setattr(team, "_process_group", team.group))
-        for name in ("record", "warn"):
+        for name in ("record", "warn", "warn_of_lost_state"):
             patch.setattr(deviations, name, lambda reason: current().job.disk.deviations.append(reason))
         yield

@@ -7,6 +7,8 @@ import textwrap
 import pytest
 import torch
 from support.commands import Command, environment
+from support.interpreters import python
+from support.ports import free_port
 from support.remote_objects import until
 from support.run_files import lines
 
@@ -121,6 +123,20 @@ def test_a_script_saves_a_model_that_lacks_a_finished_worker_and_the_job_fails(j
         assert "incomplete_final_model" in process.output(1)
     assert (job / "model.pt").exists()
     assert json.loads((job / "run/final/summary.json").read_text())["missing_workers"] == [1]
+
+
+@pytest.mark.slow
+def test_without_a_launcher_close_raises_if_the_consensus_lacks_a_finished_worker(job):
+    (job / "train.py").write_text(KILLED_AT_THE_END)
+    with free_port() as port:
+        shared = environment() | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+        first, second = (
+            Command(job, ["train.py"], shared | {"RANK": rank, "LOCAL_RANK": rank}, python) for rank in "01"
+        )
+        with first, second:
+            assert "add incomplete_final_model to run.allow" in first.communicate()[1]
+    assert first.returncode == 1
+    assert not (job / "model.pt").exists()
 
 
 @pytest.mark.usefixtures("few_plots")

@@ -143,7 +143,7 @@ def test_a_job_continues_after_a_signal_where_it_was(job):
         until(lambda: len(rows_of(job, 2)) > 24)
         process.send_signal(signal.SIGTERM)
         assert process.wait() == 0, process.output(1)
-        assert "restarts from step 0" not in process.output(1)
+        assert "needs the script to load" not in process.output(1)
     assert not (job / "model.pt").exists()
     (job / "notes").unlink()
     (job / "again").touch()
@@ -432,5 +432,8 @@ def test_a_signal_ends_a_job_in_order_although_its_steps_gather(job):
         until(lambda: rows_of(job, 1))
         process.send_signal(signal.SIGTERM)
         assert process.wait() == 0, process.output(1)
-        assert "--resume auto restarts from step 0 unless the script loads a checkpoint of its own" in process.output(1)
+        assert "--resume auto needs the script to load a checkpoint of its own" in process.output(1)
     assert json.loads((job / "runs/train/final/summary.json").read_text())["interrupted"]
+    with start(job, "--resume", "auto") as process:
+        assert process.wait() == 2
+        assert "training would restart from step 0" in process.output(1)

@@ -78,7 +78,7 @@ class EvaluationWeights:
             kept = self._store.read_evaluated(position) or self._catch_up.kept_state()
             self._load_weights(kept)
             if kept is None and self._computes_evaluation:
-                deviations.warn(
+                deviations.warn_of_lost_state(
                     "the resumed script repeats earlier evaluations with newer weights, so it may select the wrong"
                     " model as its best"
                 )
@@ -104,7 +104,7 @@ class EvaluationWeights:
         if self._recorder.has_stale_weights and not machine.is_member:
             self._load_from_members()
         if self._recorder.has_stale_weights or (self._catch_up.has_newer_state and not self._journal.replays):
-            deviations.warn(
+            deviations.warn_of_lost_state(
                 f"the restarted rank {rank} saves its checkpoint of step {machine.updates} with later weights than it"
                 " had at that step, because the original weights are no longer available"
             )

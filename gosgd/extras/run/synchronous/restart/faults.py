@@ -144,7 +144,7 @@ class FaultHandler:
         if self._machine.action_for_lost_gradient(self._can_restart_all(missing)) is not RecoveryAction.CONTINUE:
             raise StepAbandonedError(self._lost_gradient)
         step, rank = self._machine.updates, self._ranks.rank
-        deviations.warn(f"step {step} lacks the gradient of rank {rank}, because {_NO_BACKUP}")
+        deviations.warn_of_lost_state(f"step {step} lacks the gradient of rank {rank}, because {_NO_BACKUP}")
 
     @property
     def _lost_gradient(self) -> str:
