@@ -29,23 +29,32 @@ class FirstValue:
 
     Attributes:
         period: the greatest common divisor of the steps after which the value has come back; 0 if it never has.
+        shortest_cycle: the fewest steps after which it has come back without a resume; 0 if it never has.
+        is_restored: whether the next observation is the first after a resume.
     """
 
     value: Any = None
     position: int = 0
     period: int = 0
     is_current: bool = True
+    last_return: int = 0
+    shortest_cycle: int = 0
+    is_restored: bool = False
 
     def observe(self, position: int, value: Any) -> bool:
-        """Return whether the first value has come back at a position that its period does not explain."""
+        """Return whether the first value has come back at a position that its cycles do not explain."""
         if self.value is None:
             self.value, self.position = value, position
         has_returned = value == self.value and not self.is_current
         self.is_current = value == self.value
-        period = self.period
-        if has_returned:
-            self.period = math.gcd(period, position - self.position)
-        return self.period != period
+        is_restored, self.is_restored = self.is_restored, False
+        if not has_returned:
+            return False
+        period, cycle = self.period, position - max(self.position, self.last_return)
+        self.period, self.last_return = math.gcd(period, position - self.position), position
+        if not is_restored:
+            self.shortest_cycle = min(cycle, self.shortest_cycle or cycle)
+        return self.period != period or cycle < self.shortest_cycle
 
 
 class Suspicions:

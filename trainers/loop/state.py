@@ -189,7 +189,9 @@ class LoopTrainingState(TrainingState):
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
         self._load_positions(state)
-        self.inputs.first, self.first_rates = (FirstValue(**one) for one in state.get("first_values", ({}, {})))
+        self.inputs.first, self.first_rates = (
+            FirstValue(**one | {"is_restored": True}) for one in state.get("first_values", ({}, {}))
+        )
         self.suspicions.earlier = set(state.get("suspicions", ()))
         self.is_extended = state.get("is_complete", False)
         optimizer_state = decode(state["optimizer"]) | {"position": max(0, self._progress.last_position)}
