@@ -409,13 +409,14 @@ class Supervisor:
             return False
         if any(worker.done for worker in self._workers):  # it has left, and must not come back
             return False
-        if any(view.status(member).state != State.JOINING and not self._is_lost(member) for member in view.members()):
+        # Steps are lost if a restarted worker has noticed the last failure first, and has begun from a snapshot.
+        if any(map(self._holds_weights, view.members())) and not view.lost_steps():
             return False
         has_snapshot = any(view.status(member).published_at for member in view.all_members())
         return self.plan.has_checkpoints() or (has_snapshot and self.plan.checkpoints_early())
 
-    def _is_lost(self, member: WorkerId) -> bool:
-        return self._view.status(member).gone or self._view.dead(member)
+    def _holds_weights(self, member: WorkerId) -> bool:
+        return self._view.status(member).state in (State.ACTIVE, State.LEAVING) and not self._view.dead(member)
 
     def _raise_on_invalid_input(self, failures: list[ProcessExit]) -> None:
         """Raise a `UserError` if a process exited because of a failed check, or a bad config or argument."""

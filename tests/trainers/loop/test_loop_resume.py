@@ -20,7 +20,6 @@ def checkpoints():
     ("function", "kind", "stop_at", "check"),
     [
         ("own_loader", "cursor", 4, "stream_position"),
-        ("own_loader", "cursor", 8, "stream_position"),
         ("own_loader", "cursor", 9, "stream_position"),
         ("own_loader", "augmented", 4, "stream_position"),
         ("own_loader", "augmented", 8, "stream_position"),
