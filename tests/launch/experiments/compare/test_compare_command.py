@@ -212,7 +212,9 @@ def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
 
 @pytest.mark.slow
 def test_on_a_fast_network_a_lead_is_attributed_to_the_optimizer():
-    verdict, out, _ = compare(FAST, "exchange={method: diloco, tau: 2}", "loop.lr=0.02", "--methods=DDP,this job")
+    verdict, out, _ = compare(
+        FAST, "exchange={method: diloco, tau: 2, preset: paper}", "loop.lr=0.02", "--methods=DDP,this job"
+    )
     assert verdict["best"] == "DiLoCo" and verdict["speedup_range"] == [pytest.approx(2, rel=0.05), None]
     assert "the optimizer or its learning rate contributes" in out and "DiLoCo adds outer momentum" in out
 
