@@ -24,6 +24,7 @@ ROOT = Path(__file__).parent.parent
         ("library_use.py", python, 1, 400),
     ],
 )
+@pytest.mark.in_ci("library_use.py-torchrun-3-400")
 def test_an_example_ends_with_one_consensus_model_and_a_clean_shared_memory(script, program, workers, steps, tmp_path):
     given = environment()
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):

@@ -39,6 +39,7 @@ def test_each_stored_learning_rate_is_the_best_and_inside_its_grid(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", comparisons.CASES)
+@pytest.mark.in_ci("120mbit_stragglers_adamw")
 def test_explain_recommends_a_winner_of_each_case(case, capsys):
     assert main(["explain", str(comparisons.FOLDER / f"{case}.yaml"), "--json"]) == 0
     advised = yaml.safe_load(json.loads(capsys.readouterr().out)["link"]["exchange"])["exchange"]

@@ -18,9 +18,8 @@ from gosgd.gossip.compression.loading import COMPRESSORS
 
 IN_CI = [
     *(f"{name}-2-equal" for name in ("ad_psgd", "pairs", "gosgd_adopting", "fully_sync", "streamed_persyn", "easgd")),
-    *(f"{name}-2-unequal" for name in ("none", "balanced_sync", "push_sum", "downpour", "async_diloco", "diloco")),
-    *(f"{name}-3-unequal" for name in ("gosgd_auto", "compress_modulo", "compress_float16")),
-    "ad_psgd_directed-3-equal",
+    *(f"{name}-2-unequal" for name in ("balanced_sync", "push_sum", "downpour", "async_diloco", "diloco")),
+    *(f"{name}-3-unequal" for name in ("gosgd_auto", "compress_modulo")),
 ]
 RATE_WINDOW = 50
 """The logged rho is a mean over this many steps."""

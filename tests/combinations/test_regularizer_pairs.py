@@ -165,6 +165,7 @@ def cases():
 
 
 @pytest.mark.parametrize("row", list(cases()))
+@pytest.mark.in_ci("reve-blocks_in_place*")
 def test_penalty_and_gradients_equal_the_float64_formula(row):
     check(row)
 

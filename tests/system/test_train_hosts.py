@@ -228,6 +228,7 @@ def test_training_survives_host_failure_and_network_partition(job, cluster, seco
 @pytest.mark.parametrize(
     "exchange", ["{method: fully_sync}", "{method: persyn, tau: 5}", "{method: easgd, beta: 0.8, tau: 5}"]
 )
+@pytest.mark.in_ci("*fully_sync*", "*persyn*")
 def test_the_collective_methods_train_across_hosts(job, cluster, exchange):
     with network(2) as net:
         hosts = cluster(2, net)
@@ -298,6 +299,7 @@ def test_channels_train_across_hosts_without_duplicate_evaluations(job, cluster,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: fully_sync}", "{method: persyn, tau: 50}"])
+@pytest.mark.in_ci("{method: persyn, tau: 50}")
 def test_sigterm_on_one_host_stops_all_workers_at_same_step(job, cluster, exchange):
     (job / "hosts.yaml").write_text(JOB)
     (job / "slowly.py").write_text(SLOWLY)
@@ -579,6 +581,7 @@ def train_wide_model(job, cluster, exchange, differs=False, mbits=None, eval_eve
     ],
     ids=["persyn", "equal", "easgd", "balanced"],
 )
+@pytest.mark.in_ci("persyn", "balanced")
 def test_synchronous_hosts_send_no_models_for_the_start_or_for_metrics(job, cluster, exchange, all_reduces):
     _, copies = train_wide_model(job, cluster, exchange, eval_every=1)
     assert all_reduces < copies < all_reduces + 0.7

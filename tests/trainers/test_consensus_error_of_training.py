@@ -49,6 +49,7 @@ def mixing(step, workers):
         (f"method: matrix, schedule: '{__name__}:mixing'", 0.5**2),
     ],
 )
+@pytest.mark.in_ci("method: persyn, tau: 5-0.0", "method: matrix*")
 def test_consensus_error_is_measured_before_weight_exchange(
     source, tmp_path, error_of_five_local_steps, exchange, remaining
 ):

@@ -153,7 +153,7 @@ STRAGGLER = "exchange.method=gosgd", "run.workers=3", "simulate.step_time=[3.3, 
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci("built-in-1-0", "loop-2-0")
+@pytest.mark.in_ci("loop-2-0")
 @pytest.mark.parametrize("loader_workers", [0, 1])
 @pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize("trainer", ["built-in", "loop"])
@@ -168,6 +168,7 @@ def test_fast_workers_draw_the_samples_of_a_straggler(train, trainer, replicas, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trainer", ["built-in", "loop"])
+@pytest.mark.in_ci("built-in")
 def test_a_stream_that_splits_itself_is_not_split_again(train, trainer, capfd):
     train(trainer, code=2, kind="by rank")
     assert "add stream_split_twice to run.allow" in capfd.readouterr().err
@@ -186,6 +187,7 @@ def test_a_stream_that_cannot_be_repeated_trains_but_does_not_resume(train, trai
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trainer", ["built-in", "loop"])
+@pytest.mark.in_ci("loop")
 def test_workers_do_not_divide_different_data_sets(train, trainer, capfd):
     assert not train(trainer, code=2, kind="unequal")
     assert "add different_training_data to run.allow" in capfd.readouterr().err

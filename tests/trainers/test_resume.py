@@ -118,7 +118,7 @@ def test_resume_after_signal_is_bitwise_identical(source, monkeypatch, method):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
-@pytest.mark.in_ci("gosgd", "fully_sync")
+@pytest.mark.in_ci("gosgd")
 def test_resume_with_muon_is_bitwise_identical(source, monkeypatch, method):
     optimizer = "optimizer={name: muon, lr: 0.01, decay: weights, schedule: {name: cosine, warmup: 2}}"
     given = [f"exchange={METHODS[method]}", optimizer, "train.clip=1", "train.steps=10"]
@@ -162,7 +162,7 @@ def test_worker_restarts_in_successive_jobs_use_different_sample_orders(source):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
-@pytest.mark.in_ci("gosgd", "easgd", "downpour")
+@pytest.mark.in_ci("gosgd", "downpour")
 def test_saving_checkpoints_does_not_change_final_weights(source, method):
     exchange = f"exchange={METHODS[method].replace('n_push: 1', 'n_push: 5')}"
     whole, _ = alone(source, "whole", exchange)
@@ -430,6 +430,7 @@ def test_synchronous_workers_stop_at_same_step_and_resume_their_own_weights(sour
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "easgd"])
+@pytest.mark.in_ci("gosgd")
 def test_job_resumes_with_larger_and_smaller_world_size(source, method, monkeypatch):
     wait = partial(wait_until_all_are_in_a_step, source.parent)
     monkeypatch.setattr("support.train_workers.TrainWorker", partial(HookedWorker, wait))

@@ -53,6 +53,7 @@ def run(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", [OWN, "data.classes=2"])
+@pytest.mark.in_ci("data.partition.name=own")
 def test_workers_with_unequal_shards_take_equal_step_counts(source, run, setting):
     assert [steps for steps, _ in train(source, run.path, 2, setting)] == [3 * 80 / (2 * 4)] * 2
     assert run.stored_summary()["epochs"] == 3

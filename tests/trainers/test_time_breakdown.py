@@ -111,7 +111,7 @@ METHODS = {
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci("simulated-gosgd", "simulated-p2p", "real-diloco", "real-downpour", "real-balanced_sync")
+@pytest.mark.in_ci("real-diloco", "real-downpour", "simulated-gosgd")
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("clock", ["real", "simulated"])
 def test_bytes_per_peer_add_up_and_each_message_is_an_arrow(method, clock):

@@ -50,6 +50,7 @@ def collate(samples):
     ],
     ids=["each", "total", "non-blocking", "stream"],
 )
+@pytest.mark.in_ci("each", "non-blocking", "stream")
 def test_a_batch_with_its_own_to_is_moved_once_as_by_accelerate(tmp_path, stop, dataset, accelerator):
     from transformers import Trainer, TrainingArguments  # imported here, because the import takes seconds
 

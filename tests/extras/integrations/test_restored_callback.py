@@ -25,6 +25,7 @@ def train(steps, resume, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("saved", "resumed"), [("total", "each"), ("each", "total"), ("total", "total")])
+@pytest.mark.in_ci("total-each", "total-total")
 def test_a_restored_callback_joins_the_job_as_the_script_asks(tmp_path, monkeypatch, saved, resumed):
     monkeypatch.chdir(tmp_path)
     train(2, resume=False, stop=saved, rho=0.5)

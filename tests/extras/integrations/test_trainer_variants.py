@@ -18,6 +18,7 @@ from support.commands import ROOT, gosgd
     ],
     ids=["compiled", "compiled alone", "schedule-free optimizer", "moving average in the module"],
 )
+@pytest.mark.in_ci("compiled", "schedule-free optimizer", "moving average in the module")
 def test_all_workers_end_with_the_same_trained_model(tmp_path, with_libraries, workers, script, arguments):
     words = ["run", "--workers", str(workers), str(ROOT / "tests/support" / script), *arguments]
     with_libraries(tmp_path, gosgd, words, 0, {"PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "tests")])})

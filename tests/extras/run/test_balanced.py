@@ -72,7 +72,7 @@ def test_a_death_ends_a_script_without_ddp(run):
         slow("die=1:14 late two_updates"),
     ],
 )
-@pytest.mark.in_ci("*unused")
+@pytest.mark.in_ci("die=1:15 no_loader accumulate=2", "die=0:14 scaler unused")
 def test_the_others_wait_for_a_dead_rank_and_end_with_the_result_of_torchrun(run, with_torchrun, traits):
     train(run, traits)
     with run.output_on_failure():

@@ -82,6 +82,7 @@ def test_a_sum_in_a_step_goes_on_without_a_dead_rank_and_says_so(run):
 
 
 @pytest.mark.parametrize("name", ["all_gather", "broadcast", "send_and_recv"])
+@pytest.mark.in_ci("all_gather", "send_and_recv")
 def test_without_a_restart_the_job_ends_with_the_model_and_names_the_line(run, name):
     run.under_gosgd(ALL, ["step", name], code=1, options=["--restarts", "0"], DEATH="1:before")
     said = (
@@ -93,6 +94,7 @@ def test_without_a_restart_the_job_ends_with_the_model_and_names_the_line(run, n
 
 
 @pytest.mark.parametrize(("death", "restarts"), [("0:20", 3), ("1:23", 3), ("1:20", 0)])
+@pytest.mark.in_ci("0:20-3", "1:20-0")
 def test_a_distributed_checkpoint_is_complete_or_absent(run, death, restarts):
     options = ["--restarts", str(restarts)]
     run.under_gosgd("../distributed/checkpoints", code=0 if restarts else 1, options=options, DEATH=death)

@@ -68,6 +68,7 @@ def gradient_norms(path):
     ],
     ids=["FSDP", "fully_shard", "spawn"],
 )
+@pytest.mark.in_ci("fully_shard", "spawn")
 def test_gossip_refuses_an_unsupported_script_by_name_before_any_step(script, name, run):
     run.under_gosgd(script, code=2)
 

@@ -29,14 +29,11 @@ NEED_EQUAL_PARTS = {"loop_gan"}
     "loop_logged_loss",
     "loop_gan",
     "loop_collectives",
-    "loop_plateau",
     "loop_snapshot",
     "loop_folds",
     "loop_rate_by_hand",
     "loop_counter_evaluates",
     "loop_stream",
-    "trainer_early_stopping",
-    "lightning_intervals",
     "old_*",
 )
 def test_same_results_as_ddp(name, run, with_ddp):
@@ -55,7 +52,7 @@ def test_same_results_as_ddp(name, run, with_ddp):
 
 @pytest.mark.parametrize("name", [name for name in CASES if "old_" not in name])
 @pytest.mark.slow
-@pytest.mark.in_ci("loop_epochs", "loop_warmup_and_scaler")
+@pytest.mark.in_ci("loop_epochs")
 def test_same_models_as_ddp_with_balanced_sync(name, run, with_ddp):
     case, ddp = CASES[name], with_ddp(name)
     split = "equal" if name in DEPEND_ON_PARTS else "[3,1]"

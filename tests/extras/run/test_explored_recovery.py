@@ -24,7 +24,7 @@ def first_event(scenario, rank, name, faults=None):
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.parametrize("fault", [Fault.KILL, Fault.STOP, Fault.KILL_AND_STOP])
-@pytest.mark.in_ci("Fault.KILL-2", "Fault.STOP-2", "Fault.KILL_AND_STOP-3")
+@pytest.mark.in_ci("Fault.KILL-2", "Fault.STOP-2")
 def test_a_fault_at_any_event_leaves_no_trace(fault, ranks):
     disks = explore(Scenario(LOGS if ranks == 2 else Script(steps=2), ranks), fault)
     recovery = "with the state of the others" if fault is Fault.KILL else "continues from checkpoint"
@@ -38,6 +38,7 @@ def test_the_death_of_all_at_any_event_leaves_no_trace():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [Fault.KILL, Fault.KILL_AND_STOP])
+@pytest.mark.in_ci("Fault.KILL")
 def test_weights_that_are_swapped_in_for_an_evaluation_are_not_taken_for_trained_ones(fault):
     assert len(explore(Scenario(SWAPS), fault)) > 50
 

@@ -126,6 +126,7 @@ def test_moved_rows_run_compiled(tmp_path_factory, with_libraries, order):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_rows_move_under_accelerate_the_trainer_and_lightning(tmp_path_factory, with_libraries):
     ddp, run = both_runs(tmp_path_factory, with_libraries, "../moved/libraries")
     for name in ("result-0.pt", "result-1.pt"):
@@ -150,7 +151,7 @@ def test_a_fixed_split_holds_from_the_first_step(run, with_torchrun, traits):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("traits", "tolerance"), [("scaler", 1e-4), ("hook=fp16", 0.01), ("autocast", 0.05)])
-@pytest.mark.in_ci("autocast*", "scaler*")
+@pytest.mark.in_ci("scaler-0.0001")
 def test_rows_move_in_low_precision(run, with_torchrun, traits, tolerance):
     train(run, traits, THREE_TO_ONE)
     check_same_files(run, with_torchrun(traits), tolerance)

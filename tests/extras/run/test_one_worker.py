@@ -28,6 +28,7 @@ def test_the_model_is_that_of_torchrun(run, tmp_path_factory, with_libraries, li
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.in_ci("transformers")
 def test_a_resume_continues_where_the_job_has_stopped(run, library):
     options = ["--run-dir", str(run.folder / "run-0"), "--resume", "auto"]
     train(run, f"{library} stop", options)

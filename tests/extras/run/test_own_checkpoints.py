@@ -10,6 +10,7 @@ SCRIPT = "../balanced/own_checkpoints"
 
 
 @pytest.mark.parametrize("library", ["torch", "transformers"])
+@pytest.mark.in_ci("torch")
 def test_a_rank_that_is_killed_while_it_saves_does_not_load_that_checkpoint(run, library):
     run.under_gosgd(SCRIPT, [library, "die"], method=None)
     assert "restart 1 of 3" in run.output and "restart 2 of 3" not in run.output, run.output

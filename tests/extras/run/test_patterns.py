@@ -53,6 +53,7 @@ def results(run):
 @pytest.mark.parametrize(
     ("pattern", "fault"), [pytest.param(*case, marks=() if case in IN_CI else pytest.mark.nightly) for case in CASES]
 )
+@pytest.mark.in_ci("hidden_state-kill", "local_perturbation-kill")
 def test_a_pattern_has_the_bits_of_torchrun_or_a_deviation(run, tmp_path_factory, with_libraries, pattern, fault):
     options = [
         "--steps",

@@ -70,6 +70,7 @@ def test_a_wrong_option_is_refused_before_anything_is_written(tmp_path, monkeypa
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_one_group_of_two_processes_is_ddp(run, with_ddp):
     run.under_gosgd("loop_one_cycle", options=["--workers", "1", "--group-size", "2"])
     expected = torch.load(with_ddp("loop_one_cycle").work / "model.pt")

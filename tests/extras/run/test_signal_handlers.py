@@ -18,6 +18,7 @@ def test_a_script_makes_further_steps_and_saves_after_the_signal_of_its_launcher
     assert "gosgd writes no checkpoint" in run.output
 
 
+@pytest.mark.nightly
 def test_a_script_with_local_steps_saves_after_the_signal_of_its_launcher(run):
     run.under_gosgd(SCRIPT, ["SIGTERM", "saves"])
     assert result(run) == [signal.SIGTERM]

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.slow
 OPERATIONS = ["all_gather", "gather", "scatter", "broadcast", "send"]
 
 
-@pytest.mark.in_ci("all_gather", "broadcast")
+@pytest.mark.in_ci("all_gather")
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_an_object_with_a_wrong_signature_is_not_unpickled(run, operation):
     run.under_gosgd("../distributed/foreign_object", [operation, "foreign"], code=2, method=None)

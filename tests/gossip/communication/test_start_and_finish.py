@@ -123,6 +123,7 @@ def test_the_others_start_if_the_host_of_worker_0_fails_first(build, monkeypatch
 
 
 @pytest.mark.parametrize("method", ["gosgd", "p2p"])
+@pytest.mark.in_ci("gosgd")
 def test_the_final_average_takes_one_copy_per_link(build, downloads, method):
     workers = build(((0,), (1, 2), (3, 4)), method)
     start(workers)
@@ -146,6 +147,7 @@ def test_the_final_average_of_bfloat16_weights_is_rounded_once(build, monkeypatc
 
 
 @pytest.mark.parametrize("method", ["gosgd", "p2p", "async_diloco"])
+@pytest.mark.in_ci("gosgd", "async_diloco")
 def test_the_deadline_cancels_the_final_average(build, monkeypatch, method):
     workers = build(((0,), (1,)), method)
     start(workers)
@@ -206,7 +208,7 @@ def test_the_final_average_respects_masses_and_messages_in_flight(build):
 
 @pytest.mark.parametrize("victim", range(3))
 @pytest.mark.parametrize("method", ["gosgd", "p2p"])
-@pytest.mark.in_ci("gosgd-0", "gosgd-1", "p2p-2")
+@pytest.mark.in_ci("gosgd-0", "gosgd-1")
 def test_a_failure_during_the_final_average_gives_the_survivors_mean(build, monkeypatch, caplog, method, victim):
     workers = build(THREE_HOSTS, method)
     start(workers)
@@ -226,6 +228,7 @@ def test_a_failure_during_the_final_average_gives_the_survivors_mean(build, monk
 
 
 @pytest.mark.parametrize("method", ["gosgd", "p2p"])
+@pytest.mark.in_ci("gosgd")
 def test_a_worker_that_gives_up_just_before_the_commit_holds_no_second_final_model(build, monkeypatch, method):
     root, _, impatient = workers = build(THREE_HOSTS, method)
     start(workers)

@@ -55,6 +55,7 @@ def script(tmp_path, monkeypatch) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 60])
+@pytest.mark.in_ci("60")
 def test_peer_finishes_training_after_one_worker_raises(script, at):
     with free_port() as port, ExitStack() as stack:
         where = environment() | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}

@@ -147,6 +147,7 @@ def resume(team, case, steps, files):
 
 @pytest.mark.parametrize("case", ["persyn", "function"])
 @pytest.mark.slow
+@pytest.mark.in_ci("persyn")
 def test_resume_with_transfer_in_flight_is_bitwise_identical(team, started, tmp_path, case):
     whole = np.stack(started(case).ask("descend", 12))
     interrupted = started(case)

@@ -44,6 +44,7 @@ class LanguageModelWorker(Worker):
     [("gosgd", {"rho": 0.5}), ("gosgd", {"rho": 0.5, "compress": "bfloat16"}), ("persyn", {"tau": 2})],
     ids=["gosgd", "gosgd bfloat16", "persyn"],
 )
+@pytest.mark.in_ci("gosgd bfloat16", "persyn")
 def test_transformer_with_inf_causal_mask_trains_on_two_workers(team, method, options):
     job = team(method, 2, options, worker=LanguageModelWorker, model=CausalTransformer)
     job.ask("start")

@@ -125,6 +125,7 @@ class Attached:
 @pytest.mark.parametrize(
     "case", [name if name == "overlapped matrix" else pytest.param(name, marks=pytest.mark.slow) for name in CASES]
 )
+@pytest.mark.in_ci("many blocks", "overlapped persyn")
 def test_streamed_weights_and_bytes_match_float64_reference(team, case):
     method, options = CASES[case]
     workers = team(method, M, options, worker=Attached)

@@ -32,7 +32,7 @@ def expected_history(workers, steps, blocks, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [M, 1])
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.in_ci("streamed-*", "alpha-3", "blocking alpha-3")
+@pytest.mark.in_ci("streamed-3", "alpha-3")
 def test_diloco_equals_an_independent_loop(team, case, workers):
     history = team("diloco", workers, CASES[case], worker=StreamedWorker).ask("train", 18, 0.003)
     np.testing.assert_allclose(history, expected_history(workers, 18, **CASES[case]), atol=1e-12, rtol=0)
@@ -117,7 +117,7 @@ RESUMED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", RESUMED)
-@pytest.mark.in_ci("diloco", "custom", "modulo", "choco")
+@pytest.mark.in_ci("diloco", "modulo")
 def test_resume_with_blocks_in_flight_is_bitwise_identical(team, tmp_path, case):
     method, options = RESUMED[case]
     whole, resumed = (team(method, M, STREAMED | options, worker=StreamedWorker, dtype=torch.float32) for _ in "12")

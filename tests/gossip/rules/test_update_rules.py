@@ -176,6 +176,7 @@ def check_across_a_resume(team, folder, case, **arguments):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.in_ci("tracking", "top_k", "fedprox", "diloco", "scaffold")
 def test_rule_matches_numpy_reference_across_resume_and_counts_sent_bytes(team, tmp_path, case):
     check_across_a_resume(team, tmp_path, case)
 

@@ -47,6 +47,7 @@ def in_turn(workers, rounds, lr=0.0):
 @pytest.mark.parametrize(
     ("method", "options"), [("gosgd", {"rho": 0, "blocks": 2}), ("async_diloco", {"period": 1000}), ("none", {})]
 )
+@pytest.mark.in_ci("gosgd-options0", "async_diloco-options1")
 def test_context_manager_temporarily_loads_mean_of_all_workers_without_collective_call(team, method, options):
     job = team(method, 3, options, worker=Evaluator, kind="batch_norm")
     job.ask("start")

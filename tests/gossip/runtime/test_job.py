@@ -136,6 +136,7 @@ def test_peer_keeps_training_after_creator_of_shm_directory_leaves_early(environ
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "persyn"])
+@pytest.mark.in_ci("gosgd")
 def test_staggered_workers_rendezvous_without_launcher(environment, method):
     """As under srun or mpirun: rank 0 serves the store, and must keep it until the last worker has connected."""
     environment()

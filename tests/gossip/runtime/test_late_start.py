@@ -40,7 +40,7 @@ class Script(Worker):
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci("*-functional-*", "persyn-*")
+@pytest.mark.in_ci("persyn-functional-0", "persyn-compiled-0", "gosgd-functional-0")
 @pytest.mark.parametrize(("call", "spread"), [("functional", 0), ("layer", 1), ("compiled", 0)])
 @pytest.mark.parametrize("method", METHODS)
 def test_every_worker_takes_its_first_step_from_the_initial_weights(team, method, call, spread):

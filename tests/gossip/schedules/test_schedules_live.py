@@ -99,6 +99,7 @@ def check_training(job, after, mean, trace):
     "case", [one if one in IN_CI else pytest.param(one, marks=pytest.mark.nightly) for one in CASES]
 )
 @pytest.mark.slow
+@pytest.mark.in_ci("push_sum", "random_matching", "star")
 def test_real_workers_and_their_trace_replay_match_numpy_reference(team, tmp_path, case):
     options, matrices = CASES[case]
     check_training(team("matrix", M, options, worker=Descending, trace=tmp_path), *expected(matrices), tmp_path)

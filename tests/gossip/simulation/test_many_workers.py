@@ -115,7 +115,7 @@ SYNCHRONOUS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", SYNCHRONOUS)
-@pytest.mark.in_ci("ring", "fully_sync")
+@pytest.mark.in_ci("fully_sync")
 def test_communication_optimized_for_large_simulations_gives_same_result_as_default(method, tmp_path):
     settings = f"exchange={SYNCHRONOUS[method]}", "run.workers=5"
     train("small", *settings)

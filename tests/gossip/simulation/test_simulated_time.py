@@ -68,6 +68,7 @@ def reasons(result):
 @pytest.mark.parametrize(
     "method", [name if name == "gosgd" else pytest.param(name, marks=pytest.mark.slow) for name in CLOSED_FORMS]
 )
+@pytest.mark.in_ci("persyn", "fully_sync", "balanced_sync", "ring", "downpour")
 def test_the_simulated_time_equals_the_closed_form(method, capsys):
     overrides, seconds = CLOSED_FORMS[method]
     result = train("run", METHODS[method], *overrides)
@@ -130,7 +131,7 @@ def test_a_message_is_merged_only_after_it_has_arrived():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
-@pytest.mark.in_ci("gosgd_auto", "downpour", "p2p", "async_diloco")
+@pytest.mark.in_ci("async_diloco", "gosgd_auto")
 def test_wall_clock_delays_do_not_change_result(method, monkeypatch):
     train("plain", METHODS[method], IRREGULAR)
     monkeypatch.setenv("DELAYS", "1")
@@ -193,7 +194,7 @@ def test_a_recovery_from_diverged_weights_is_reproducible(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "downpour", "none", "balanced_sync", "p2p", "async_diloco"])
 @pytest.mark.parametrize("fault", ["SIGKILL", "SIGTERM"])
-@pytest.mark.in_ci("SIGKILL-gosgd", "SIGKILL-downpour")
+@pytest.mark.in_ci("SIGKILL-gosgd")
 def test_summary_reports_failed_worker(method, fault, monkeypatch, capsys):
     monkeypatch.setenv("FAULT", fault)
     result = train("run", METHODS[method], IRREGULAR)

@@ -56,6 +56,7 @@ def train(job):
         *(pytest.param(row, marks=pytest.mark.nightly) for row in ("none", "easgd", "easgd_async", "async_diloco")),
     ],
 )
+@pytest.mark.in_ci("gosgd", "downpour")
 def test_local_parameters_and_buffers_are_not_exchanged(team, row):
     job = team(name_of(row), 2, OPTIONS.get(row, {}) | {"local": ["head.*"]}, worker=Personal)
     train(job)

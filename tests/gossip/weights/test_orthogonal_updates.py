@@ -233,6 +233,7 @@ def test_state_dict_of_the_optimizer_is_enough_to_resume():
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.in_ci("at_once")
 def test_model_and_step_can_be_compiled(either_size):
     model, optimizer = orthogonalized(model=torch.compile(network(), backend="eager"))
     train(model, torch.compile(optimizer.step, backend="eager"))

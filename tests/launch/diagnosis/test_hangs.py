@@ -106,6 +106,7 @@ def test_long_evaluation_is_reported_once_and_not_as_deadlock(tmp_path, parallel
     ],
     ids=["fully_sync", "balanced_sync", "gosgd"],
 )
+@pytest.mark.in_ci("fully_sync", "gosgd")
 def test_hung_worker_of_train_command_is_reported_with_source_line(tmp_path, method, options, wait):
     """The options stop worker 0 from taking over worker 1's share of the work before worker 1 hangs."""
     (tmp_path / "hanging.py").write_text(MODEL)

@@ -91,6 +91,7 @@ def assert_same(found, expected, tolerance=2e-5):
     ],
     ids=["class weights", "regularizers", "summed regularizer"],
 )
+@pytest.mark.in_ci("class weights", "regularizers")
 def test_uneven_batch_split_with_grad_accumulation_matches_single_process(job, settings):
     settings = [*settings, "train.steps=20"]
     found = train(

@@ -134,6 +134,7 @@ def test_an_invalid_join_is_rejected_with_one_line_message(job, capsys, announce
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: fully_sync}", "{method: none}", "{method: downpour}"])
+@pytest.mark.in_ci("{method: fully_sync}")
 def test_join_is_rejected_for_non_elastic_methods(capsys, announced, exchange):
     announced(f"exchange={exchange}")
     said = refused(capsys, "--join", "run")

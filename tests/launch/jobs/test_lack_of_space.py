@@ -77,7 +77,7 @@ def run(folder, arguments, variables, program=gosgd):
     ],
     ids=["run", "run under torchrun", "attach under torchrun", "attach", "train under torchrun", "train with a server"],
 )
-@pytest.mark.in_ci("run", "attach", "train with a server")
+@pytest.mark.in_ci("run", "train with a server")
 def test_weights_that_do_not_fit_into_dev_shm_go_to_the_temporary_directory(job, program, arguments, model):
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
         pytest.skip("another /dev/shm takes root")
@@ -148,6 +148,7 @@ def run_and_fill(job, *options, trained=""):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["balanced_sync", "gosgd"])
+@pytest.mark.in_ci("gosgd")
 def test_script_succeeds_and_prints_notices_when_summary_cannot_be_written(job, method):
     code, error = run_and_fill(job, "--exchange", f"method={method}")
     assert code == 0, error
@@ -212,6 +213,7 @@ def train_and_fill(job, folder, *overrides, **variables):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: persyn, tau: 2}", "{method: downpour}", "{method: none}"])
+@pytest.mark.in_ci("{method: persyn, tau: 2}", "{method: downpour}")
 def test_a_yaml_job_saves_its_model_although_shared_memory_has_filled_up(job, exchange):
     with disk(20_000) as folder:
         overrides = [f"exchange={exchange}", "run.eval_every=30", "run.workers=1"]
@@ -224,6 +226,7 @@ def test_a_yaml_job_saves_its_model_although_shared_memory_has_filled_up(job, ex
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: persyn, tau: 10}", "{method: gosgd}"])
+@pytest.mark.in_ci("{method: persyn, tau: 10}")
 def test_a_job_whose_disk_has_filled_up_before_the_final_model_fails(job, exchange):
     with disk(4000) as folder:
         overrides = [f"exchange={exchange}", f"run.dir={folder}/run", "run.workers=1"]

@@ -64,7 +64,7 @@ def check_synchronous(run):
     assert {line["test_rank"] for line in run.metrics} == {4 / 7}, "worker 1 evaluates four of the seven samples"
 
 
-@pytest.mark.in_ci("persyn", "gosgd", "balanced_sync")
+@pytest.mark.in_ci("persyn", "gosgd")
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_saves_best_weights_and_stops_early(method):
     run = train(method, f"run.eval_at_start={method != 'balanced_sync'}")

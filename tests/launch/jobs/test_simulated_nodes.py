@@ -80,7 +80,7 @@ def test_predicted_int8_traffic_is_that_of_the_simulated_model(buffers):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.in_ci("ring", "overlapped ring", "queued blocks")
+@pytest.mark.in_ci("ring", "queued blocks")
 def test_a_simulated_job_takes_the_predicted_time(case):
     workers, exchange, _, seconds = CASES[case]
     train("run", LINKS, *workers, f"exchange={exchange}", "train.stop=each")

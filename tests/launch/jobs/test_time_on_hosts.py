@@ -11,7 +11,7 @@ from support.loop_jobs import write_jobs
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())]
 
 
-@pytest.mark.in_ci("fully_sync", "gosgd", "downpour")
+@pytest.mark.in_ci("gosgd", "downpour")
 @pytest.mark.parametrize("method", ["fully_sync", "gosgd", "downpour", "p2p", "async_diloco", "balanced_sync"])
 def test_the_summary_has_the_workers_of_all_hosts(tmp_path, method):
     write_jobs(tmp_path)

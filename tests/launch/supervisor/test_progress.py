@@ -55,7 +55,7 @@ def test_progress_line_shows_mean_training_loss_of_current_job(job, capsys, monk
         "train.replicate=2",
     ],
 )
-@pytest.mark.in_ci("*gosgd", "*fully_sync*")
+@pytest.mark.in_ci("exchange.method=gosgd")
 def test_initial_loss_is_evaluated_on_initial_weights(job, capsys, override):
     run = read_run_config("small.yaml", []).config
     data = datasets.build(run.data)

@@ -76,6 +76,7 @@ def test_a_killed_worker_is_restarted_alone_and_rejoins(job, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: gosgd, rho: 0.5}", "{method: downpour}"])
+@pytest.mark.in_ci("{method: downpour}")
 def test_no_worker_or_server_outlives_a_supervisor_that_is_killed(job, exchange):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", f"exchange={exchange}", *SLOW, run_dir(job)) as process:

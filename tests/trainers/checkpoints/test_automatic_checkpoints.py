@@ -58,7 +58,7 @@ def test_every_method_is_compared():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", EXCHANGES)
-@pytest.mark.in_ci("diloco", "downpour", "gosgd")
+@pytest.mark.in_ci("diloco", "gosgd")
 def test_checkpoints_change_no_number_in_simulated_time(method):
     job = f"exchange={EXCHANGES[method]}", IRREGULAR, MOMENTUM
     train("auto", *job, OPTIMIZER)

@@ -90,6 +90,7 @@ def test_warm_start_can_keep_tabular_feature_encoding_despite_new_category(capsy
 @pytest.mark.parametrize(
     ("family", "classes", "shard_size"), [("ViT", 2, "1GB"), ("ViT", 3, "1GB"), ("Dinov2", 2, "2KB")]
 )
+@pytest.mark.in_ci("ViT-2-1GB", "Dinov2-2-2KB")
 def test_a_folder_of_save_pretrained_is_loaded_although_transformers_renames_tensors(family, classes, shard_size):
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2, "image_size": 8, "patch_size": 4}

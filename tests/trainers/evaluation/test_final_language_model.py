@@ -108,6 +108,7 @@ def test_sampling_legacy_model_needs_no_training_data(capsys):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|tied).*")  # warnings from peft
 @pytest.mark.parametrize("targets", ["null", "[q_proj, lm_head]", "[embed_tokens]"])
+@pytest.mark.in_ci("?q_proj, lm_head]", "?embed_tokens]")
 def test_merged_model_matches_base_model_with_lora_adapter(targets, capsys):
     train(f"model.lora={{rank: 2, targets: {targets}}}", "data.path=chat.jsonl")
     tokenizer = transformers.AutoTokenizer.from_pretrained("tiny")

@@ -47,6 +47,7 @@ def test_a_check_before_training_leaves_nothing_behind(capfd):
     [[], ["exchange.method=gosgd", "train.stop=each", SIMULATED], ["run.workers=1", "train.replicate=2"]],
     ids=["fully_sync", "gosgd", "replicate"],
 )
+@pytest.mark.in_ci("fully_sync", "gosgd")
 def test_a_check_during_training_stops_after_a_checkpoint_and_can_be_allowed_on_resume(settings, capfd):
     assert train(5, "train.steps=300", *settings) == 2
     error = capfd.readouterr().err

@@ -31,7 +31,7 @@ def test_replicated_loops_equal_the_built_in_trainer_and_resume_bitwise(hook, ca
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci("gan", "scaler")
+@pytest.mark.in_ci("gan")
 @pytest.mark.parametrize("kind", ["gan", "scaler", "accumulation", "learned"])
 def test_loops_resume_bitwise(kind):
     loop = {"name": "loops:gan"} if kind == "gan" else {"name": "loops:classifier", "kind": kind}
@@ -55,7 +55,7 @@ def test_each_module_and_backward_pass_has_its_own_all_reduces():
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci("powersgd", "float16")
+@pytest.mark.in_ci("powersgd")
 @pytest.mark.parametrize("hook", ["powersgd", "float16", "{name: powersgd, dtype: bfloat16, start_step: 20}"])
 def test_explain_predicts_the_whole_job_with_another_model_size(hook, capsys):
     settings = (

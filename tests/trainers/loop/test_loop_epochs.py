@@ -43,7 +43,7 @@ def assert_like_original(records):
     assert summary("run")["loss"] == pytest.approx(mse_loss(model(inputs), targets).item(), abs=1e-12)
 
 
-@pytest.mark.in_ci("2x2-False", "2x1-True")
+@pytest.mark.in_ci("2x2-False")
 @pytest.mark.parametrize("sampler", [False, True])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_stopped_and_resumed_job_equals_the_original_in_every_layout(layout, sampler, capfd):
@@ -92,7 +92,7 @@ def test_a_slow_main_worker_gets_the_event_that_falls_into_its_last_step():
     assert main_lines[-2]["step"] > 16
 
 
-@pytest.mark.in_ci("fully_sync-3", "gosgd-2")
+@pytest.mark.in_ci("fully_sync-3")
 @pytest.mark.parametrize(("method", "workers"), [("fully_sync", 3), ("diloco", 2), ("gosgd", 2), ("none", 1)])
 def test_eval_data_gives_the_metrics_of_a_plain_evaluation(method, workers):
     arguments = [EPOCHS, f"exchange.method={method}", f"run.workers={workers}", "simulate.step_time=1"]

@@ -53,7 +53,7 @@ def loop_file(jobs_in_working_directory):
 @pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [1, 4, 100])
 @pytest.mark.parametrize("method", ["fully_sync", "gosgd"])
-@pytest.mark.in_ci("fully_sync-4", "gosgd-1")
+@pytest.mark.in_ci("fully_sync-4")
 def test_a_mean_over_tokens_and_its_perplexity_do_not_depend_on_the_batch_size(method, batch_size):
     train("run", f"loop={{name: 'padded:main', batch_size: {batch_size}}}", f"exchange.method={method}")
     exec(LOOP, module := {})
@@ -67,6 +67,7 @@ def test_a_mean_over_tokens_and_its_perplexity_do_not_depend_on_the_batch_size(m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fully_sync", "gosgd"])
+@pytest.mark.in_ci("fully_sync")
 def test_workers_that_pass_their_own_slices_are_stopped(method, capfd):
     loop = "loop={name: 'padded:main', batch_size: 4, slices: true}"
     assert main(["train", "loop.yaml", "run.dir=run", loop, f"exchange.method={method}"]) == 2

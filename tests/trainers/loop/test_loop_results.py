@@ -46,7 +46,7 @@ def assert_same_runs(*settings, loop=(), built_in=()):
         assert column(f"loop/{file}", key) == pytest.approx(column(f"built_in/{file}", key), rel=1e-6)
 
 
-@pytest.mark.in_ci("fully_sync", "diloco")
+@pytest.mark.in_ci("fully_sync")
 @pytest.mark.parametrize("row", [pytest.param(row, marks=[pytest.mark.slow] * (row != "gosgd")) for row in EXCHANGES])
 def test_a_loop_that_imitates_the_built_in_trainer_is_bitwise_identical(row):
     assert_same_runs(exchange(row), SIMULATED, "run.eval_every=5", "run.workers=3")
@@ -126,7 +126,7 @@ def stop_and_resume(*settings):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Detected call of")  # SAM steps only its base optimizer
-@pytest.mark.in_ci("gan-fully_sync", "sam-persyn", "accumulation-fully_sync", "scaler-persyn", "shade-persyn")
+@pytest.mark.in_ci("gan-fully_sync", "accumulation-fully_sync", "scaler-persyn", "shade-persyn")
 @pytest.mark.parametrize("method", ["fully_sync", "persyn"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_loop_equals_plain_torch_and_resumes_bitwise(kind, method, capfd):
@@ -160,6 +160,7 @@ def test_regularizers_with_parameters_and_their_own_optimizer_resume_bitwise():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "elements"), [("gan", 110 + 3 * 65), ("sam", 2 * 83), ("accumulation", 83)])
+@pytest.mark.in_ci("sam-166", "accumulation-83")
 def test_bytes_and_simulated_time_count_each_all_reduce(kind, elements):
     train("run", f"loop={json.dumps(KINDS[kind])}", "simulate={step_time: 0.000001, bandwidth: 8kbit/s, latency: 0}")
     assert summary("run")["sent_bytes_per_worker"] == 14 * 8 * elements

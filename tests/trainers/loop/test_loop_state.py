@@ -64,6 +64,7 @@ def test_a_restarted_worker_gets_the_state_of_its_last_checkpoint_or_of_a_peer(l
     ],
     ids=["diloco", "orthogonalized", "async_diloco", "downpour"],
 )
+@pytest.mark.in_ci("diloco", "downpour")
 def test_a_module_that_no_optimizer_trains_is_only_averaged(exchange):
     train_script("with_ema", f"exchange={exchange}", "train.steps=80", "simulate.step_time=1")
     for layer in range(3):

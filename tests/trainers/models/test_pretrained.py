@@ -134,7 +134,7 @@ JOBS = {
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("job", JOBS)
-@pytest.mark.in_ci("shards-lora-bfloat16", "persyn")
+@pytest.mark.in_ci("shards-lora-bfloat16")
 def test_two_worker_finetuning_lowers_loss_of_exported_model(job, request):
     small = ["model.path=tiny", "train.steps=6", "optimizer.lr=1e-2", "run.dir=run", "run.tensorboard=false"]
     command = ["train", "finetune", *small, *JOBS[job]]

@@ -49,6 +49,7 @@ def from_pretrained(folder):
 
 
 @pytest.mark.parametrize("name", ["resnet", "vit"])
+@pytest.mark.in_ci("vit")
 def test_transformers_reads_the_final_model_with_its_classes_and_its_preprocessing(name):
     run = train("finetune_images", *SMALL, f"model.path={name}")
     shutil.rmtree(name)
@@ -132,6 +133,7 @@ def save_timm_model(architecture, **arguments):
     ("architecture", "arguments", "lora"),
     [("test_resnet", {}, "null"), ("test_convnext", {}, "null"), ("test_vit", {"img_size": 32}, "2")],
 )
+@pytest.mark.in_ci("test_resnet-arguments0-null", "test_vit-arguments2-2")
 def test_a_timm_model_keeps_its_backbone_and_gets_a_new_classifier(architecture, arguments, lora):
     published, x = save_timm_model(architecture, **arguments).eval(), torch.randn(2, 3, 32, 32)
     model = models.build(PretrainedConfig(path="published"), (3, 32, 32), 3).eval()

@@ -61,6 +61,7 @@ nightly = partial(pytest.param, marks=pytest.mark.nightly)
         nightly("built_in.yaml", "data.batch_size=24 train.grad_accum_steps=2 exchange.method=async_diloco"),
     ],
 )
+@pytest.mark.in_ci("built_in.yaml-exchange.method=gosgd*")
 def test_job_has_the_weights_of_one_process(job, settings):
     train("run", *settings.split(), job=job)
     assert_trained_on_whole_batches("run")

@@ -54,6 +54,7 @@ def start_node(folder, room, address, node, *words, program=torchrun, **variable
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_script_under_torchrun_survives_the_death_of_a_worker(job):
     (job / "train.py").write_text(SCRIPT)
     with start_torchrun(job, "-m", "gosgd", "run", "train.py", "end") as process:
@@ -143,6 +144,7 @@ def test_a_script_resumes_on_a_host_that_has_left_the_job(host, address):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("logs", [[], ["--log-dir=/dev/null"]], ids=["with logs", "without"])
+@pytest.mark.in_ci("with logs")
 def test_one_child_supervises_although_torchrun_gives_all_the_local_rank_0(job, logs):
     (job / "train.py").write_text(SCRIPT + "Path(f'device-{exchange.me.rank}').write_text(os.environ[sys.argv[2]])")
     devices = "CUDA_VISIBLE_DEVICES"

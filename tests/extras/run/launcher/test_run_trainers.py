@@ -87,6 +87,7 @@ def test_early_stopping_ends_all_workers_with_the_same_best_model(job, launch, t
 
 
 @pytest.mark.parametrize("launcher", LAUNCHERS)
+@pytest.mark.in_ci("gosgd")
 def test_workers_divide_a_stream_and_can_reduce_in_every_step(job, launch, launcher):
     launch(launcher, SCRIPT, "stream")
     first, second = results(job)

@@ -141,6 +141,7 @@ def test_updates_do_not_queue_up_on_slow_link_at_start_of_training():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("copy_s", "peers_are_fast"), [(40, False), (120, True)], ids=["all_links", "own_link"])
+@pytest.mark.in_ci("all_links")
 def test_worker_can_join_over_saturated_link_with_minimal_retransmit_buffer(monkeypatch, copy_s, peers_are_fast):
     monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
     if peers_are_fast:  # drop the minimum slot size, so that the slots are sized as for a large model
@@ -356,6 +357,7 @@ def test_bfloat16_parameter_in_float32_model_is_synchronized():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stays", [(False, False, False), (False, True, True), (True, True, False)])
+@pytest.mark.in_ci("stays0", "stays1")
 def test_final_model_includes_updates_of_workers_that_left_early(stays):
     def train(job):
         exchange = started(job)
@@ -380,6 +382,7 @@ def test_early_close_returns_promptly_while_peers_keep_sending(caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hanging", [0, 2])
+@pytest.mark.in_ci("0")
 def test_final_model_comes_from_healthy_worker_when_another_hangs(hanging):
     has_final_model = threading.Event()
 

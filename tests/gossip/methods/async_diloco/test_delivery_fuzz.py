@@ -89,7 +89,7 @@ def run(members, generator, events, splits):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.in_ci("0", "1")
+@pytest.mark.in_ci("0")
 def test_updates_of_surviving_workers_apply_exactly_once_with_large_retransmit_buffer(seed):
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=1 << 20)
@@ -103,7 +103,7 @@ def test_updates_of_surviving_workers_apply_exactly_once_with_large_retransmit_b
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.in_ci("0", "1")
+@pytest.mark.in_ci("0")
 def test_workers_agree_on_weights_when_retransmit_buffer_overflows(seed):
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=100)

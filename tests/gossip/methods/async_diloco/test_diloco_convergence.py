@@ -40,7 +40,7 @@ def final_error(seed, workers, steps, bandwidth=None, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize("orthogonalize", [False, True])
 @pytest.mark.parametrize(("seed", "workers", "period"), [(0, 2, 6), (1, 2, 30), (2, 3, 12), (3, 4, 40), (4, 6, 8)])
-@pytest.mark.in_ci("0-*", "2-*")
+@pytest.mark.in_ci("0-2-6-False", "2-3-12-True")
 def test_the_model_reaches_the_minimum_of_a_random_quadratic_problem(caplog, seed, workers, period, orthogonalize):
     assert final_error(seed, workers, 25 * period, period=period, bits=1, orthogonalize=orthogonalize) < 0.02
     assert "grow exponentially" not in caplog.text

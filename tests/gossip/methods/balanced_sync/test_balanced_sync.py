@@ -90,6 +90,7 @@ def test_survivors_recompute_only_samples_of_failed_worker(team, moment, victim)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("losers", [[0], [1, 2], [0, 1, 2]])
+@pytest.mark.in_ci("losers0", "losers1")
 def test_step_is_applied_once_everywhere_when_some_workers_fail_to_commit_it(team, losers):
     job = team(3, PATIENT | {"split": "equal"})
     for rank in losers:
@@ -180,6 +181,7 @@ def test_joining_worker_with_out_of_sync_lr_scheduler_is_rejected_and_job_contin
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("frozen", "moment"), [(0, "computes"), (1, "has the sum")])
+@pytest.mark.in_ci("1-has the sum")
 def test_suspended_worker_is_evicted_and_rejoins(team, frozen, moment):
     job = team(2)
     sleeper, other = job.workers[frozen], job.workers[1 - frozen]

@@ -25,6 +25,7 @@ def in_turns(job, rounds):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", ["exponential", "adaptive"])
+@pytest.mark.in_ci("adaptive")
 def test_auto_message_rate_is_logged_by_one_worker_and_conserves_push_sum_mass(team, peers):
     job = team("gosgd", 3, {"rho": "auto", "peers": peers}, worker=Listening)
     job.ask("start")

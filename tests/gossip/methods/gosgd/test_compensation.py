@@ -38,7 +38,7 @@ def test_effective_learning_rate_is_too_high_without_compensation():
 @pytest.mark.slow
 @pytest.mark.parametrize("latency", [0, 0.15])
 @pytest.mark.parametrize("topology", ["exponential", "uniform"])
-@pytest.mark.in_ci("exponential-0.15", "uniform-0")
+@pytest.mark.in_ci("exponential-0.15")
 def test_effective_learning_rate_matches_ddp_with_unequal_speeds(topology, latency):
     case = Case("cpu", {"rho": 1, "peers": topology}, steps=150, step_s=(0.1, 0.1, 0.2, 0.5))
     assert in_simulated_time(case, latency).move == pytest.approx(1, abs=0.045)

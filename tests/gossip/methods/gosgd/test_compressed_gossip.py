@@ -97,6 +97,7 @@ def test_bfloat16_weights():
 
 @pytest.mark.parametrize(("bits", "error"), [(2, 1.4), (4, 0.7)])
 @pytest.mark.slow
+@pytest.mark.in_ci("2-1.4")
 def test_rare_rows_of_an_embedding_learn_at_their_rate_and_unused_rows_stay(bits, error):
     def update(vector):
         rows = torch.zeros(200, 128)
@@ -120,6 +121,7 @@ def test_a_jump_in_the_learning_rate(rates):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", ["exponential", "ring"])
+@pytest.mark.in_ci("exponential")
 def test_a_suspended_worker_catches_up_without_undoing_the_training(peers, caplog):
     def scenario(team):
         direction = 1e-4 * torch.randn(2048)

@@ -65,6 +65,7 @@ def test_custom_peer_selector_determines_receivers(team):
 
 @pytest.mark.parametrize("peers", ["uniform", "adaptive"])
 @pytest.mark.slow
+@pytest.mark.in_ci("uniform")
 def test_message_rate_can_be_changed_during_training(team, peers):
     job = team("gosgd", 2, {"rho": 0.0, "peers": peers})
     job.ask("start")

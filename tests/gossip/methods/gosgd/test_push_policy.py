@@ -63,7 +63,7 @@ def train(members, merges=1, slow=1, rounds=500):
 @pytest.mark.slow
 @pytest.mark.parametrize("slow", [1, 5])
 @pytest.mark.parametrize("workers, rho, merges", [(2, 0.1, 1), (5, 0.1, 1), (2, 0.1, 2), (5, 0.1, 2), (5, 0.4, 2)])
-@pytest.mark.in_ci("2-0.1-1-1", "5-0.1-2-5", "5-0.4-2-1")
+@pytest.mark.in_ci("2-0.1-1-1", "5-0.4-2-1")
 def test_proportional_sends_keep_message_rate_and_straggler_gains_no_excess_push_sum_mass(workers, rho, merges, slow):
     members = active_workers(workers)
     budget, choose = ByteBudget(None, MESSAGE), chooser("exponential")

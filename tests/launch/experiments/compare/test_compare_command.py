@@ -173,6 +173,7 @@ def test_only_the_two_budgets_that_enclose_the_speedup_get_all_runs():
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_budget_that_diverges_after_its_pilot_run_leaves_a_lower_bound():
     Path("unstable.py").write_text(UNSTABLE)
     loop = "loop={name: 'unstable:main'}"
@@ -182,6 +183,7 @@ def test_a_budget_that_diverges_after_its_pilot_run_leaves_a_lower_bound():
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_run_that_two_baselines_share_counts_for_both():
     """In longer runs, the row `DDP PowerSGD` gets the rank of the job."""
     exchange = "exchange={method: fully_sync, compress: {name: powersgd, rank: 2, dtype: bfloat16}}"
@@ -317,6 +319,7 @@ def test_a_job_that_has_hardly_learned_gets_no_speedup():
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_warmup_that_outlasts_a_row_is_not_taken_for_a_fixed_schedule():
     _, out, _ = compare("loop.warmup=20", "loop.lr=0.001", "--methods=DDP,none")
     assert "still rising at the end of DDP" in out and "does not follow" not in out

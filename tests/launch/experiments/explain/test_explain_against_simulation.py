@@ -67,6 +67,18 @@ def measured_per_step(key):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("method", "case"), EVERY_CASE)
+@pytest.mark.in_ci(
+    "async_diloco-auto",
+    "balanced_sync-plain",
+    "diloco-streaming",
+    "downpour-plain",
+    "easgd-sync",
+    "fully_sync-plain",
+    "gosgd-modulo",
+    "matrix-4_bits",
+    "p2p-slow",
+    "persyn-plain",
+)
 def test_the_prediction_matches_the_simulation(method, case, tmp_path, monkeypatch, capsys):
     assert method in CASES, "a new method needs a cost model in cluster_prediction.py, and a case here"
     monkeypatch.chdir(tmp_path)
