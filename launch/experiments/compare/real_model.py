@@ -10,9 +10,9 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -23,6 +23,7 @@ from torch.utils._pytree import tree_leaves
 from gosgd.configs.loader import LoadedConfig, dump
 from gosgd.configs.secret_store import write_config
 from gosgd.configs.user_components import import_object
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.options import count_shapes
 from gosgd.launch.experiments.explain.planned_model import plan_model
@@ -91,12 +92,6 @@ class _Attached(BaseException):
 
 
 class _WorkerUntilAttach(Worker):
-    def batches(self, dataset: Any, **options: Any) -> Iterator[Any]:
-        batches = super().batches(dataset, **options)
-        if (position := self._context.batches[-1].position) is not None:
-            position.share_digest = lambda name, value: []  # the other workers do not exist
-        return batches
-
     def attach(self, model: Any, *args: Any, **kwargs: Any) -> NoReturn:
         raise _Attached(*tree_leaves(model))
 
@@ -105,7 +100,8 @@ def _build_loop(run: RunConfig, folder: Path) -> tuple[nn.Module, int | None]:
     assert run.loop is not None
     # Workers would wait for each other to agree on the length of an epoch.
     in_steps = run.train.model_copy(update={"steps": run.train.steps or 1_000_000, "epochs": None})
-    job = Job(0, run.run.workers, 0, cast(Any, None), supervised=False)  # no shared-memory directory needed
+    workers = run.run.workers  # the others do not exist, so nobody reads what this one publishes in the folder
+    job = Job(0, workers, 0, ShmDirectory(folder, workers, workers), supervised=False)
     arguments = RunDirectory(folder), job, torch.device("cpu"), False, sys.exit
     context = LoopContext(run.model_copy(update={"train": in_steps}), *arguments)  # type: ignore[arg-type]
     try:
