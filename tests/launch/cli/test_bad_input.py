@@ -73,6 +73,7 @@ ARGUMENTS = {
     "a run directory where none can be": (["small.yaml", "run.dir=/proc/run"], r"run\.dir: got /proc/run, where"),
     "a home of nobody": (["small.yaml", "run.dir=~nobody-here/run"], r"run\.dir: got ~nobody-here/run.*home"),
     "a run of nobody": (["small.yaml", "--resume", "~nobody-here/run"], r"got ~nobody-here/run.*home"),
+    "too many epochs": (["small.yaml", "train.epochs=1e308"], r"train\.epochs: got 1e\+308, expected"),
     "two run directories": (
         ["small.yaml", "--resume", "taken", "run.dir=new"],
         r"--resume: got taken and run\.dir new, expected one directory, because a run is resumed in place",
