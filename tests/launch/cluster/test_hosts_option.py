@@ -1,17 +1,20 @@
 """`gosgd train --hosts`: the printed torchrun commands, and `--run`."""
 
+import contextlib
 import os
 import pickle
 import re
 import shlex
+import signal
 import socket
 from datetime import timedelta
 
 import pytest
 from support.commands import Command
-from support.interpreters import python
-from support.launching import environment
+from support.interpreters import python, torchrun
+from support.launching import environment, pid_of, steps_made, until
 from support.ports import free_port
+from support.run_files import summary_of
 from torch.distributed.elastic.rendezvous import RendezvousParameters, RendezvousStateError
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import create_backend
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
@@ -157,3 +160,21 @@ def test_invalid_options_are_rejected_with_one_line_message(job, capsys, argumen
     assert re.search(said, captured.err), captured.err
     assert captured.err.count("\n") == 1
     assert captured.out == ""
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_the_signed_rendezvous_restarts_all_nodes_after_a_worker_has_failed(job, capsys):
+    (job / "slowly").touch()
+    options = "exchange={method: persyn}", "train.steps=100", "run.checkpoint_every=10", "run.dir=run", "--workers=1"
+    with free_port() as port, contextlib.ExitStack() as stack:
+        commands = lines(capsys, "own.yaml", *options, "--hosts", f"127.0.0.1:{port},localhost").values()
+        variables = environment() | {"GOSGD_SECRET": "s" * 32}
+        nodes = [stack.enter_context(Command(job, shlex.split(line)[1:], variables, torchrun)) for line in commands]
+        until(lambda: steps_made(1) > 30)
+        os.kill(pid_of(job, 1), signal.SIGKILL)
+        (job / "slowly").unlink()
+        errors = "".join(node.communicate()[1] for node in nodes)
+    assert [node.returncode for node in nodes] == [0, 0], errors
+    assert errors.count("resumes from step") == 2
+    assert summary_of(job)["steps"] == 100
