@@ -4,6 +4,7 @@ import copy
 import math
 import os
 import signal
+import time
 
 import torch
 from torch.optim import lr_scheduler
@@ -78,3 +79,19 @@ def with_unexchanged_average(worker, kind):
         model(torch.randn(4, 4)).square().mean().backward()
         optimizer.step()
         model.average.data.add_(model.weight.data)
+
+
+def with_own_counter(worker, is_saved):
+    """Each worker stops after its first cycle, which is 100 steps long, so that the first resume begins a new one."""
+    model, counter = torch.nn.Linear(4, 1), {"steps": 0}
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    worker.attach(model, optimizer, state={"counter": counter} if is_saved else None)
+    for step in worker.steps():
+        optimizer.param_groups[0]["lr"] = 0.05 / (1 + counter["steps"] % 100)
+        counter["steps"] += 1
+        optimizer.zero_grad()
+        model(torch.randn(4, 4)).square().mean().backward()
+        optimizer.step()
+        time.sleep(0.005)
+        if step == 99:
+            os.kill(os.getpid(), signal.SIGTERM)

@@ -4,8 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
+from support.commands import main
 from support.cyclic_loops import KINDS
-from support.loop_jobs import assert_same_weights, train, train_script
+from support.loop_jobs import assert_same_weights, summary, train, train_script
 
 pytestmark = pytest.mark.slow
 ARGUMENTS = "run.workers=1", "--resume", "auto"
@@ -76,3 +77,16 @@ def test_a_correct_loop_is_resumed_and_extended_where_its_cycles_end(kind, capfd
     if "total_steps" not in kind and "ema" not in kind:
         train("whole", "train.steps=40", *settings)
         assert_same_weights("run", "whole")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("method", ["persyn", "gosgd", "downpour"])
+@pytest.mark.parametrize("kind", ["counter", "saved"])
+def test_the_second_resume_tells_a_forgotten_counter_from_a_saved_one_with_several_workers(method, kind, capfd):
+    settings = f"exchange={{method: {method}}}", "train={steps: 400, stop: each}", "--resume", "auto"
+    settings = "run.allow=[different_learning_rates]", *settings
+    loop = f"loop={{name: 'support.cyclic_loops:with_own_counter', is_saved: {kind == 'saved'}}}"
+    codes = [main(["train", "loop.yaml", "run.dir=run", loop, *settings]) for _ in range(2)]
+    assert codes == [0, 2 if kind == "counter" else 0]
+    assert ("add schedule_position to run.allow" in capfd.readouterr().err) == (kind == "counter")
+    assert kind == "counter" or (summary("run")["steps"], summary("run")["interrupted"]) == (400, False)
