@@ -92,6 +92,11 @@ def test_a_job_fails_if_it_restores_weights_that_a_script_has_changed_for_an_eva
     assert "warning: the script has changed its weights since the update of step 60" in run.output, run.output
 
 
+def test_a_job_fails_if_its_checkpoint_has_weights_that_were_swapped_in_before_eval(run):
+    train(run, "early_swap die=45 in=swap stop", code=2)
+    assert "the script has changed its weights since the update of step 46" in run.output, run.output
+
+
 def test_a_rank_has_the_losses_of_a_peer_for_the_steps_that_it_has_missed(run):
     # Rank 0 is still restarted once at the end, to save the model. The state that it would have had by then is lost.
     train(run, "die=30", ["--restarts", "0", "--allow", "inexact_recovery"])

@@ -312,6 +312,7 @@ class Synchronous(Strategy):
         with self._unwatched:
             if torch.is_grad_enabled():
                 self._clock.data.begin_forward()
+                self._member.checkpoints.swaps.before_step()
                 forward = self._passes.forward(model, ddp, inputs, frame)
             else:
                 self.before_use(model.module, frame)
@@ -370,6 +371,8 @@ class Synchronous(Strategy):
                 self._fall_back_to_torch(
                     f"the state of {type(optimizer).__name__} cannot be sent to a restarted worker"
                 )
+            if self._machine.trains:
+                self._member.checkpoints.swaps.after_update(optimizer)
             self._member.count_update()
             self._clock.data.end_computation()
         self._updating.close()

@@ -144,6 +144,16 @@ for epoch in range(EPOCHS):
         for mean, weight in zip(average.parameters(), net.parameters(), strict=True) if average else ():
             mean.data.lerp_(weight.data, 0.1)
         fail_once("update")
+        if "early_swap" in traits and step % 20 == 5:  # in the middle of an epoch, and before `eval()`
+            trained = [weight.data for weight in net.parameters()]
+            for weight in net.parameters():
+                weight.data = weight.data + 1
+            net.eval()
+            fail_once("swap")
+            dist.barrier()
+            net.train()
+            for weight, values in zip(net.parameters(), trained, strict=True):
+                weight.data = values
         elements += len(y[logits.argmax(1) == y])
         predictions.append(last_hidden.detach())
         log(loss.item())

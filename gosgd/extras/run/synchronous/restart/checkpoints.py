@@ -12,6 +12,7 @@ from gosgd.extras.run.recovery.script_state import fingerprint
 from gosgd.extras.run.synchronous.balancing.division import Mode
 from gosgd.extras.run.synchronous.restart.checkpoint_store import Saved
 from gosgd.extras.run.synchronous.restart.context import RankContext
+from gosgd.extras.run.synchronous.restart.early_swaps import EarlySwaps
 from gosgd.extras.run.synchronous.restart.positions import LoopPosition, SavedAt, SavePoint
 from gosgd.extras.run.synchronous.restart.recovery_server import RecoveryServer
 from gosgd.extras.run.synchronous.restart.state_machine import Load, Resume
@@ -48,6 +49,7 @@ class Checkpointer:
         self._initial_fingerprint: str | None = None
         self.resumed_at: int | None = None
         self.script_resumes = False
+        self.swaps = EarlySwaps()
         context.replay.operations.on_begin = lambda key: self.restore(self._machine.on_collective(key.name))
 
     # ---- resuming
@@ -217,7 +219,7 @@ class Checkpointer:
 
         with self._replay.unwatched:
             if at.point is SavePoint.IN_COLLECTIVE:
-                server.warn_of_changed_weights("a resume")
+                server.warn_of_changed_weights("a resume", is_known=self.swaps.has_swapped())
             return self._store.save(read, server.all_kept() if with_evaluated else [], in_background)
 
     def _wait_for_journals(self, members: list[int], position: LoopPosition) -> None:

@@ -48,6 +48,7 @@ class EvaluationWeights:
             is_first=machine.position != self._used_at,
             is_stale=recorder.has_stale_weights,
         )
+        self._checkpoints.swaps.before_use()
         self._used_at = machine.position
         if reads:
             self._read_at = machine.position

@@ -110,12 +110,11 @@ class RecoveryServer:
             self.warn_of_changed_weights("a restarted rank")
         self._snapshots.write(name, StateSnapshot(self._ranks.own.position, state, membership))
 
-    def warn_of_changed_weights(self, receiver: str) -> None:
+    def warn_of_changed_weights(self, receiver: str, is_known: bool = False) -> None:
         """Warn if the script has swapped in other weights for evaluation, and the training weights were not stored."""
         position, weights = self._fingerprint_at_first_use or (None, "")
-        if position != self._ranks.own.position:
-            return
-        if not self._snapshots.has_kept(position) and weights != self._fingerprint():
+        is_unstored = position == self._ranks.own.position and not self._snapshots.has_kept(self._ranks.own.position)
+        if is_known or (is_unstored and weights != self._fingerprint()):
             steps = self._machine.updates
             deviations.warn_of_lost_state(
                 f"the script has changed its weights since the update of step {steps}; {receiver} restores these"
