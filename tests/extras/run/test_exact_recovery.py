@@ -68,7 +68,7 @@ def test_a_stop_and_the_death_of_all_leave_no_trace(run, check_result, kind):
 
 
 @pytest.mark.parametrize("kind", ["accelerate", "lightning"])
-@pytest.mark.in_ci("accelerate")
+@pytest.mark.nightly
 def test_an_evaluation_through_ddp_that_a_resume_computes_has_the_buffers_of_rank_0(run, check_result, kind):
     train(run, kind, "0:KILL:evaluation:60 1:TERM:evaluation:60")
     assert "fast-forwards through 30 steps" in run.output

@@ -141,6 +141,7 @@ def test_data_without_a_test_set_has_no_test_score(job, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_sweep_ranks_on_validation_data_and_reports_the_test_scores(noise, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)  # plots take seconds
     assert main(["sweep", "noise.yaml", "optimizer.lr=0.01,0.5", "train.steps=9", "--out", "out"]) == 0
