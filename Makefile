@@ -13,7 +13,7 @@ else
 $(error got VERSIONS=$(VERSIONS), expected pinned, oldest or unpinned)
 endif
 
-# The stand-in for CUDA and the findings of the linters hold for the versions that are pinned for Python 3.14.
+# The stand-in for CUDA and the findings of the linters are checked with the pinned versions on Python 3.14.
 IS_REFERENCE := $(filter pinned-3.14.%,$(VERSIONS)-$(lastword $(shell $(PYTHON) --version)))
 SELECTION := $(if $(IS_REFERENCE),,--deselect tests/test_code_style.py::test_linters_and_the_type_checker_report_nothing)
 
