@@ -7,6 +7,7 @@ and GOSGD_SHM_DIR, as it would for a new interpreter.
 import contextlib
 import ctypes
 import importlib
+import logging
 import os
 import runpy
 import signal
@@ -121,6 +122,8 @@ class Fork(subprocess.Popen[bytes]):
         self.pid = _fork_with_usable_resolver()
         self._child_created = True
         if not self.pid:
+            # A new interpreter would not have pytest's log file, whose descriptor gosgd's fork server has closed.
+            logging.root.handlers = [one for one in logging.root.handlers if not isinstance(one, logging.FileHandler)]
             run_in_fork(args[2:] if args[1] == "-u" else args[1:], environment, self._own_session)
 
 
