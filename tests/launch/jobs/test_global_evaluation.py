@@ -73,7 +73,7 @@ def test_consensus_weights_are_the_global_ones_or_those_just_loaded():
         for _ in range(3):
             optimizer.step()
         with exchange.consensus_weights():
-            assert model.weight.item() == pytest.approx(0.7 * (1 + 0.9) * 2)
+            assert model.weight.item() == pytest.approx(0.7 * (1 + 0.3) * 2)
         assert model.weight.item() == 3
         model.load_state_dict({"weight": torch.ones(1, 1)})
         with exchange.consensus_weights():
