@@ -1,10 +1,13 @@
 """The network interfaces that gloo, NCCL and UCX choose, according to their variables and configuration files."""
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 GLOO, NCCL, UCX = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "UCX_NET_DEVICES"
+_INI_ENTRY = re.compile(r"(?P<name>[^;#=:][^=:]*?)\s*[=:]\s*(?P<value>.*?)(\s+;.*)?")
+_UCX_CONDITIONS = ("CPU vendor", "CPU model", "Product name")
 
 
 def setting(variable: str) -> str:
@@ -13,23 +16,37 @@ def setting(variable: str) -> str:
         return value
     if variable.startswith("NCCL_"):  # the first assignment wins
         user_file = os.environ.get("NCCL_CONF_FILE") or Path("~/.nccl.conf").expanduser()
-        return next(iter(_assignments(variable, [user_file, "/etc/nccl.conf"])), "")
+        return next((value for name, value in _read_nccl([user_file, "/etc/nccl.conf"]) if name == variable), "")
     if variable.startswith("UCX_"):  # the last one wins
         folders = ["/etc/ucx", os.environ.get("HOME"), os.environ.get("UCX_CONFIG_DIR"), "."]
-        return next(reversed(_assignments(variable, [Path(one, "ucx.conf") for one in folders if one])), "")
+        return dict(_read_ucx(Path(one, "ucx.conf") for one in folders if one)).get(variable, "")
     return ""
 
 
-def _assignments(variable: str, paths: Iterable[Path | str]) -> list[str]:
-    values = []
+def _read_lines(path: Path | str) -> list[str]:
+    try:
+        return [line.strip() for line in Path(path).read_text("utf-8-sig", errors="replace").splitlines()]
+    except OSError:  # the library cannot read it either
+        return []
+
+
+def _read_nccl(paths: Iterable[Path | str]) -> Iterator[tuple[str, str]]:
+    for line in (line for path in paths for line in _read_lines(path)):
+        name, _, value = line.partition("=")
+        yield name.strip(), value.strip()
+
+
+def _read_ucx(paths: Iterable[Path]) -> Iterator[tuple[str, str]]:
+    """Yield the entries of these INI files, except those that follow a condition on the hardware in their section."""
     for path in paths:
-        try:
-            lines = Path(path).read_text("utf-8", errors="replace").splitlines()
-        except OSError:  # the library cannot read it either
-            continue
-        pairs = (line.partition("=") for line in lines)
-        values += [value.strip() for name, _, value in pairs if name.strip() == variable]
-    return values
+        is_conditional = False
+        for line in _read_lines(path):
+            if line.startswith("["):
+                is_conditional = False
+            elif entry := _INI_ENTRY.fullmatch(line):
+                is_conditional |= entry["name"] in _UCX_CONDITIONS
+                if not is_conditional:
+                    yield entry["name"], entry["value"]
 
 
 def device_of(interface: str) -> str:

@@ -116,6 +116,23 @@ def test_a_store_for_this_machine_leaves_its_port_free_at_other_addresses(host):
         socket.create_server(("127.0.0.2", port)).close()
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "UCX_NET_DEVICES=ib0 ; the fabric\n",
+        "UCX_NET_DEVICES: ib0\n",
+        "UCX_NET_DEVICES=eth0\n[Site]\n; UCX_NET_DEVICES=wg0\nUCX_NET_DEVICES = ib0\n",
+        "UCX_NET_DEVICES=ib0\n[Other machines]\nCPU model=none such\nUCX_NET_DEVICES=eth0\n",
+        "[Other machines]\nCPU model=none such\nUCX_NET_DEVICES=eth0\n[All]\nUCX_NET_DEVICES=ib0\n",
+    ],
+)
+def test_ucx_conf_is_an_ini_file_with_conditional_sections(interfaces, monkeypatch, tmp_path, text):
+    (tmp_path / "ucx.conf").write_text(text)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    nixl._select_devices("10.3.0.1", True)
+    assert os.environ["UCX_NET_DEVICES"] == "ib0"
+
+
 def test_the_files_of_a_site_select_the_interfaces_and_are_checked(interfaces, monkeypatch, tmp_path):
     (tmp_path / ".nccl.conf").write_text("# NCCL_SOCKET_IFNAME=wg0\nNCCL_DEBUG=WARN\nNCCL_SOCKET_IFNAME=eth\n")
     (tmp_path / "ucx.conf").write_text("UCX_NET_DEVICES = mlx5_0:1\n")
