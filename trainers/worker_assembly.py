@@ -101,7 +101,6 @@ class WorkerAssembly:
                     " previous method is kept in %s; to continue from it, rename that folder to `server`",
                     backup_folder,
                 )
-        exchange.further_groups.compares_copies = not exchange.traits.own_checkpoints_only  # unless they train apart
         exchange.report_to(directory.add_notice)
         exchange.publish_regularly(False)  # snapshot the weights for the evaluating worker only when it needs them
         load_initial_personal_layers(run, self.model, exchange.flat, job.rank)

@@ -33,7 +33,7 @@ CHECKS = {
     " begin again at step 0 stops at once.",
     "loaded_weights": "The script loads weights during training, as in a roll-back, but `p2p`, `async_diloco` or"
     " `exchange.trace` cannot keep them, or only some workers of a collective method load them. Or it"
-    " overwrites trained weights in place, which the outer optimizer of DiLoCo would amplify.",
+    " overwrites trained weights in place, which the exchange would undo or amplify.",
     "low_precision_weights": "An optimizer of gosgd or PyTorch would update 16-bit weights, and lose small updates to"
     " rounding.",
     "no_volume": "`gosgd launch kubernetes` would put the run directory on storage that is deleted with its pod.",
@@ -57,8 +57,8 @@ CHECKS = {
     " data begins again at two resumes in a row.",
     "schedule_position": "A learning rate schedule that a loop counts by itself begins again at two resumes in a row.",
     "different_learning_rates": "The workers of a loop have different learning rates at the same step.",
-    "collapsed_learning_rate": "The `schedulers=` of a loop are laid out for its number of epochs, or make the learning"
-    " rate too small to change a weight early in the job.",
+    "collapsed_learning_rate": "The `schedulers=` of a loop make the learning rate too small to change a weight early"
+    " in the job. Or one has the job's number of epochs as its length, so it may count either epochs or steps.",
     "batches_per_step": "A loop that counts epochs draws another number of batches per step than it has declared.",
     "late_workers": "The length of an epoch or the scale of the targets depends on the data of a worker that has not"
     " loaded it in time.",

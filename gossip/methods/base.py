@@ -170,10 +170,15 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self._load_watch is not None:
             self._load_watch.close()
         if self.watches_loads and self._remembers_weights():
-            self._load_watch = LoadWatch(self.flat, self.job.rank)
+            remembers_start = not self.traits.pushes or self._has_outer_optimizer()  # no message is that old
+            self._load_watch = LoadWatch(self.flat, self.job.rank, watches_first_step=remembers_start)
 
     def _remembers_weights(self) -> bool:
         """Return whether the method has state or messages in flight that a load of other weights would outdate."""
+        return False
+
+    def _keeps_overwrites(self) -> bool:
+        """Return whether weights that all workers overwrite in place stay, although the method remembers weights."""
         return False
 
     def _has_outer_optimizer(self) -> bool:
@@ -284,22 +289,24 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         elif unkept and (is_last or not ends_step or not rejects_loads):
             watch.warn(f"weights were loaded at step {self.steps}")
         if ends_step and (jumped := watch.end_step(is_last)):
-            self._report_jumps(jumped)
+            self._report_jumps(jumped, is_last)
 
-    def _report_jumps(self, indices: list[int]) -> None:
+    def _report_jumps(self, indices: list[int], is_last: bool) -> None:
         """A parameter that no optimizer trains, such as an EMA, can only change outside the optimizer."""
         optimizers = self._runtime.added.tensors.optimizers
         trained = {id(one) for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}
         tensors = [self.flat.tensors[index] for index in indices]
-        if not (names := [tensor.name for tensor in tensors if not trained or id(tensor.whole) in trained]):
+        names = [tensor.name for tensor in tensors if not trained or id(tensor.whole) in trained]
+        if not names or self._keeps_overwrites():
             return
         event = f"{names[0]!r} was changed abruptly outside the optimizer"
-        if not (trained and self._has_outer_optimizer()):
+        # Without an optimizer, the change may be the training itself. In `close`, an error would cost the whole model.
+        if not trained or (is_last and not self._has_outer_optimizer()):
             self._warn_about_load(event)
             return
         self.job.checks.fail(
             "loaded_weights",
-            f"{event}, but the exchange takes that for a local update, which its outer optimizer scales; call"
+            f"{event}, but the exchange takes that for a local update, and would undo or amplify it; call"
             " load_state_dict on all workers at the same step instead, or set weights before or after the training",
         )
 

@@ -37,6 +37,7 @@ class NoExchange(Exchange):
     def _weights_ready(self) -> None:
         super()._weights_ready()
         self._runtime.added.stopping_reasons.clear()  # the user wants the workers to train apart
+        self._runtime.added.compares_copies = False
         self.publishing.allocate()  # shared memory through which the workers' final weights are averaged
 
     def step(self) -> None:

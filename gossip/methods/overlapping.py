@@ -171,6 +171,9 @@ class Overlapping(Collective):
     def _remembers_weights(self) -> bool:
         return self._rules is not None or "overlap" in self.side_groups
 
+    def _keeps_overwrites(self) -> bool:
+        return self._rules is None  # the result of a delayed average sums to zero over the workers
+
     def _restart_tensors(self, indices: Sequence[int]) -> None:
         if isinstance(self._mixing, DelayedMixing):
             self._mixing.cancel([self.flat.spans[index] for index in indices])

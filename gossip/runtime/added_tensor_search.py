@@ -41,7 +41,7 @@ class AddedTensorSearch:
     """
 
     exchanges_added_tensors = False
-    compares_copies = False
+    compares_copies = True
 
     def __init__(self, job: Job, tensors: AddedTensorFinder) -> None:
         self._job = job
@@ -79,7 +79,11 @@ class AddedTensorSearch:
         changed = {name: one for name, one in checksums.items() if self._first_checksums.setdefault(name, one) != one}
         if not changed:
             return
-        for theirs in share_with_neighbors(self._job, f"copies-{process_steps}", changed).values():
+        try:
+            neighbors = share_with_neighbors(self._job, f"copies-{process_steps}", changed)
+        except RuntimeError, OSError:  # asynchronous workers outlive the host of the store
+            return
+        for theirs in neighbors.values():
             if names := [name for name, value in changed.items() if theirs.get(name, value) != value]:
                 self.compares_copies = False
                 self._job.checks.fail(

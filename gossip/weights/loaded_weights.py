@@ -36,9 +36,10 @@ class LoadWatch:
         added_tensors: returns the exchanged tensors outside `flat`, by name.
     """
 
-    def __init__(self, flat: FlatParameters, rank: int) -> None:
+    def __init__(self, flat: FlatParameters, rank: int, watches_first_step: bool = True) -> None:
         self._flat, self._rank = flat, rank
         self._jumps = JumpDetector(flat)
+        self._overlooks_step = not watches_first_step  # in which layers such as ActNorm initialize themselves
         self.loads: dict[int, bool] = {}
         self.saved_loads: dict[int, bool] | None = None
         self.added_tensors: Callable[[], Mapping[str, Tensor]] = dict
@@ -152,6 +153,9 @@ class LoadWatch:
         self._streaks = Counter({index: self._streaks[index] + 1 for index in self._loaded_in_step})
         self._loaded_in_step = set()
         self._remove_update_hook()
+        if self._overlooks_step:
+            self._overlooks_step = False
+            self._jumps.forget(range(len(self._jumps.change)))
         return self._jumps.end_step(is_last)
 
     def warn(self, event: str) -> None:

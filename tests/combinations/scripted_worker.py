@@ -55,9 +55,9 @@ class ScriptedWorker:
     def close(self):
         return self.weights() if self.exchange.close() else None
 
-    def train_until_stopped(self, steps, scale):
+    def train_until_stopped(self, steps, scale, habit=None):
         try:
-            self.train(steps, scale)
+            self.train(steps, scale, habit)
         except ValueError as error:
             return str(error)
         return ""
@@ -88,6 +88,9 @@ class ScriptedWorker:
         self.model.load_state_dict(weights)
 
     # ---- other ways to change weights
+
+    def follow_body(self):
+        self.model.head.weight.data.lerp_(self.model.body.weight.data, 0.1)
 
     def reset(self):
         self.model.head.weight.data.zero_()

@@ -1,4 +1,4 @@
-"""Weights loaded on all workers are kept, and other changes outside the optimizer either work or log a warning."""
+"""Weights loaded on all workers are kept, and other changes outside the optimizer either work or stop the job."""
 
 import copy
 import pickle
@@ -83,18 +83,38 @@ def test_loaded_weights_stay_loaded(start, subtests, name, load, workers):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)
 @pytest.mark.in_ci("streaming_diloco", "gosgd")
-def test_habits_get_no_warning_and_a_reset_works_or_is_reported(start, name):
+def test_habits_get_no_warning_and_a_reset_works_or_stops_the_job(start, name):
     team = start(EXCHANGES[name])
     for habit in ("clip", "prune", "perturb_and_restore", "evaluate_other_weights"):
         team.ask("train", 16, 1.0, habit)
     assert not any(team.ask("warnings"))
     team.ask("train", 4, 0.0)
     team.ask("reset")
-    if "diloco" in name and any(errors := team.ask("train_until_stopped", 20, 0.0)):
+    if any(errors := team.ask("train_until_stopped", 24, 0.0)):
         assert all("add loaded_weights to run.allow" in error for error in errors)
+        assert name not in ("persyn", "streamed_persyn", "streamed_matrix")
         return
-    team.ask("train", 4, 0.0)
-    assert distance(team.ask("close"), {"head.weight": 0}) < 1e-5 or all(team.ask("warnings"))
+    assert distance(team.ask("close"), {"head.weight": 0}) < 1e-5
+    assert not any(team.ask("warnings"))
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize(("name", "is_kept"), [("gosgd", True), ("ad_psgd", True), ("easgd", False)])
+def test_an_initialization_in_the_first_step_works_unless_central_weights_predate_it(start, name, is_kept):
+    team = start(EXCHANGES[name])
+    team.ask("reset")
+    assert any(team.ask("train_until_stopped", 24, 0.0)) != is_kept
+    assert not is_kept or distance(team.ask("close"), {"head.weight": 0}) < 1e-5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("allow", [[], ["unexchanged_tensors"]])
+@pytest.mark.in_ci("allow0")
+def test_a_script_stops_if_a_frozen_parameter_drifts_apart(start, allow):
+    team = start({"method": "persyn", "tau": 50, "allow": allow}, frozen=["head"])
+    errors = [worker.ask("train_until_stopped", 9, 1.0, "follow_body") for worker in team.workers]
+    assert ("'head.weight' changes during training, but is not exchanged" in "".join(errors)) == (not allow)
 
 
 @pytest.mark.slow

@@ -266,6 +266,9 @@ class MatrixExchange(Overlapping):
     def _remembers_weights(self) -> bool:
         return self._may_use_center or super()._remembers_weights()
 
+    def _keeps_overwrites(self) -> bool:
+        return not self._may_use_center and super()._keeps_overwrites()
+
     def _restart_tensors(self, indices: Sequence[int]) -> None:
         super()._restart_tensors(indices)
         if 0 in self._vectors_by_row:

@@ -47,6 +47,7 @@ class ExchangeMembership:
         if self.member is not None:  # `ConsensusMeeting` swaps weights and handles the script's loads itself
             self.member.watches_loads = False
             self.member.further_groups.stopping_reasons.discard(REASON_OUTSIDE_MODEL)  # DDP does not average them
+            self.member.further_groups.compares_copies = False  # nor does it compare frozen parameters
 
     def join(self, is_too_late: Callable[[], bool]) -> None:
         """Start the exchange, and wait until this worker has the job's current weights.
