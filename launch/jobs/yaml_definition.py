@@ -29,6 +29,7 @@ from gosgd.trainers.run_data import store_encoding, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
+from gosgd.utils.launcher_variables import whole_number
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,9 +122,13 @@ class YamlJobDefinition(JobDefinition):
     def train_unsupervised(
         self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
     ) -> int | None:
-        """Train in this torchrun process. Return None for fault-tolerant algorithms, whose workers gosgd restarts."""
+        """Train in this torchrun process. Return None for the methods whose workers gosgd restarts one by one."""
         loaded = _load_resolved_config(directory)
-        if is_child_of_torchrun() and load_method_traits(loaded).survives_any_loss:
+        traits = load_method_traits(loaded)
+        # A server ends with its launcher, which therefore must not share its host with another one.
+        if is_child_of_torchrun() and (
+            traits.survives_any_loss or (traits.servers and _has_one_torchrun_per_host(job))
+        ):
             return None
         if fork_server is not None:
             fork_server.close()
@@ -138,6 +143,10 @@ class YamlJobDefinition(JobDefinition):
         with plan.dataset.serve() as environment:
             plan = replace(plan, environment={**plan.environment, **environment})
             return Supervisor(plan, fork_server, callback, membership).run()
+
+
+def _has_one_torchrun_per_host(job: Job) -> bool:
+    return whole_number("GROUP_WORLD_SIZE") == (1 if job.hosts is None else len(job.hosts.ranks))
 
 
 def _load_resolved_config(directory: RunDirectory) -> LoadedConfig[RunConfig]:

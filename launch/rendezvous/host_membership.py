@@ -5,7 +5,7 @@ from gosgd.gossip.communication.store.relayed_store import HostFile
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.rendezvous.relay import StoreRelay
-from gosgd.launch.supervisor.job_membership import JobMembership
+from gosgd.launch.supervisor.job_membership import JobMembership, OtherHosts
 from gosgd.launch.supervisor.job_spec import JobSpec
 
 
@@ -50,6 +50,9 @@ class HostMembership(JobMembership):
 
     def remote_diagnoses(self) -> list[HostDiagnosis]:
         return [] if self._relay is None else self._relay.diagnoses()
+
+    def other_hosts(self) -> OtherHosts:
+        return OtherHosts() if self._relay is None else self._relay.other_hosts()
 
     def leave(self) -> list[int]:
         """Leave the job, and return the ranks of the workers that are still running on any host."""

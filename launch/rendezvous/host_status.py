@@ -41,6 +41,7 @@ class HostStatus(BaseModel):
     ending: bool  # whether a worker on this host has completed all its steps
     workers: list[WorkerStatus]
     diagnosis: HostDiagnosis = HostDiagnosis()  # what each local rank is doing, for hang detection
+    checkpoint_round: int = 0  # the newest automatic checkpoint of asynchronous workers, which all hosts follow
     running: list[str] = []  # identifiers of the live processes on this host
 
 

@@ -21,11 +21,13 @@ from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import RelayedStore
 from gosgd.gossip.communication.store.signed_records import Records
+from gosgd.gossip.runtime.lifecycle.checkpoint_rounds import CheckpointRounds
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles, HostDiagnosis
 from gosgd.launch.rendezvous.host_status import HostStatus, WorkerStatusTracker
 from gosgd.launch.rendezvous.host_table import HostTable
 from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 from gosgd.launch.supervisor.exit_message import describe_ranks
+from gosgd.launch.supervisor.job_membership import OtherHosts
 from gosgd.launch.supervisor.job_spec import LivenessReports
 
 HOST_TABLE_KEY = "roster"
@@ -122,6 +124,17 @@ class StoreRelay:
             return []
         return sorted(rank for host in host_table.hosts if host != self.host for rank in host_table.host_ranks(host))
 
+    def other_hosts(self) -> OtherHosts:
+        table, hosts = self.host_table, [*self._remote_hosts.values()]
+        first_name = table.ranks[0].host if 0 in table.ranks else self.host  # it may not have started yet
+        first = self._remote_hosts.get(first_name)
+        is_first_silent = first is not None and first.status is not None and time.monotonic() - first.read_at > LEASE_S
+        return OtherHosts(
+            is_ending=table.finished or any(host.status is not None and host.status.ending for host in hosts),
+            have_final_model=table.finished,
+            first_is_lost=first_name not in table.hosts or is_first_silent,
+        )
+
     def diagnoses(self) -> list[HostDiagnosis]:
         """Return what the ranks on each other host are doing, for hang detection."""
         now = time.monotonic()
@@ -180,7 +193,8 @@ class StoreRelay:
                 self._apply_remote_status(other_status)
 
     def _apply_remote_status(self, status: HostStatus) -> None:
-        """Tell the local workers when a remote host started training, and which of its ranks will never start."""
+        """Tell the local workers when a remote host started training or saves, and which of its ranks never start."""
+        CheckpointRounds(self._shm_dir).begin(status.checkpoint_round)
         for rank in status.given_up:
             self._shm_dir.abandon_rank(rank)
         if status.training_s:
@@ -206,6 +220,7 @@ class StoreRelay:
             training_s=0.0 if start_time is None else time.time() - start_time,
             given_up=[rank for rank in self._ranks if self._shm_dir.given_up(rank)],
             ending=self._job_view.is_ending(),
+            checkpoint_round=CheckpointRounds(self._shm_dir).newest(),
             workers=self._status_tracker.statuses(),
             diagnosis=DiagnosisFiles(self._shm_dir).diagnoses().get(min(self._ranks), HostDiagnosis()),
             running=[] if self._liveness is None else self._liveness.list_local_processes(),

@@ -75,7 +75,11 @@ class TorchrunMembership(HostMembership):
         # Mark the shared memory as not owned by this launcher, because another torchrun on this host may also use it.
         self._existing_shm_dir = job.directory
         self.ranks = node_ranks()
+        self.servers = plan.method_traits.servers if 0 in self.ranks else 0
         self._placements: dict[int, Placement] = {}
+
+    def can_restart_job(self) -> bool:
+        return len(self.ranks) == self._plan.workers and self._runs_all_workers()
 
     def enter(self) -> ShmDirectory:
         """Wait for the node's other torchrun processes, then connect to the other hosts.
@@ -83,6 +87,9 @@ class TorchrunMembership(HostMembership):
         Raises:
             RunFailedError: a local process did not start, or torchrun's store is unreachable.
         """
+        if self._shm_dir is not None:  # all workers restart, and torchrun's other processes only wait for this one
+            self._existing_shm_dir = None
+            return super().enter()
         job = self._torchrun_job
         self._shm_dir = job.directory
         self._placements = {rank: self._wait_for_placement(rank) for rank in self.ranks[1:]}

@@ -16,6 +16,14 @@ class Placement(NamedTuple):
     cpu_affinity: Sequence[int] = ()  # if empty, the worker inherits the supervisor's CPU affinity
 
 
+class OtherHosts(NamedTuple):
+    """What the other hosts of a job have reported."""
+
+    is_ending: bool = False  # one of their workers has taken all its steps
+    have_final_model: bool = False
+    first_is_lost: bool = False  # the host of rank 0 has left the job, or cannot be reached
+
+
 class JobMembership:
     """Acquires and releases the ranks that one launcher runs in a job.
 
@@ -78,10 +86,11 @@ class JobMembership:
         return self._existing_shm_dir is None
 
     def can_restart_job(self) -> bool:
-        """Return whether this launcher has created the job, and runs all its workers."""
-        if self._shm_dir is None or self._existing_shm_dir is not None or not self.is_whole_job:
-            return False
-        return self._shm_dir.ranks_in_use() <= set(self.ranks)
+        """Return whether this launcher can end all workers of the job, and start them again."""
+        return self._existing_shm_dir is None and self._runs_all_workers()
+
+    def _runs_all_workers(self) -> bool:
+        return self._shm_dir is not None and self.is_whole_job and self._shm_dir.ranks_in_use() <= set(self.ranks)
 
     def placement(self, rank: int) -> Placement:
         return Placement({"LOCAL_RANK": str(rank)})
@@ -93,6 +102,9 @@ class JobMembership:
     def remote_diagnoses(self) -> list[HostDiagnosis]:
         """Return what the ranks on each other host are doing, for hang detection. Empty for a single-host job."""
         return []
+
+    def other_hosts(self) -> OtherHosts:
+        return OtherHosts()
 
     def leave(self) -> list[int]:
         """Leave the job after this launcher's workers have ended. The last launcher removes the shared memory.

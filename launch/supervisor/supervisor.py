@@ -7,13 +7,12 @@ restarts all workers, or ends the job.
 import contextlib
 import dataclasses
 import gc
-import json
 import os
 import signal
 import sys
 import time
 from collections.abc import Sequence
-from typing import Any, NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn
 
 import torch
 
@@ -49,9 +48,9 @@ from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.unresponsive import UnresponsiveWatch
+from gosgd.trainers.run_files.events import EventSummary, add_events, record_event
 from gosgd.trainers.run_files.lost_steps import describe_lost_steps
 from gosgd.trainers.run_files.run_summary import update_summary
-from gosgd.utils.atomic_files import append_line
 from gosgd.utils.errors import UserError
 from gosgd.utils.guarded_folders import FolderLostError
 from gosgd.utils.kill_timeouts import describe_early_kills
@@ -122,7 +121,7 @@ class Supervisor:
         self._stack_files = StackFiles(plan.directory.path)
         self._crash_analyzer = CrashAnalyzer(self._stack_files)
         self._warnings: list[str] = []
-        self._unresponsive_ranks: set[int] = set()
+        self._has_killed_unresponsive = False
 
     @property
     def interrupted(self) -> int:
@@ -274,20 +273,21 @@ class Supervisor:
         watch = self._unresponsive_watch
         if not watch.is_due():
             return
-        has_final_model = self._has_final_model()
-        is_ending = has_final_model or self._view.is_ending()
+        other_hosts = self._membership.other_hosts()
+        has_final_model = self._has_final_model() or other_hosts.have_final_model
+        is_ending = has_final_model or self._view.is_ending() or other_hosts.is_ending
         for process in watch.poll(self._processes, is_ending, not self._membership.is_whole_job):
             self._progress.print_line(f"{process.name} has been unresponsive for {watch.wait_s:.0f} s, and is killed")
             self._log_event("unresponsive", process)
-            if process.rank is not None:
-                self._unresponsive_ranks.add(process.rank)
+            self._has_killed_unresponsive = True
             process.done = has_final_model  # there is nothing to recover
             process.kill(wait=process.done)
 
     def _name_unresponsive_workers(self) -> None:
-        if self._unresponsive_ranks and self.plan.directory.summary_of_last_job():
+        """The summary may have been written before the kill."""
+        if self._has_killed_unresponsive and self.plan.directory.summary_of_last_job():
             with contextlib.suppress(OSError):  # a full disk
-                update_summary(self.plan.directory, unresponsive_workers=sorted(self._unresponsive_ranks))
+                update_summary(self.plan.directory, **add_events(EventSummary(), self.plan.directory))
 
     def _abort_on_deadlock(self) -> NoReturn:
         """Wait for deadlocked workers to save the model, then kill them. They cannot respond to a stop signal."""
@@ -380,12 +380,14 @@ class Supervisor:
                 )
         root_cause = min(failures, key=_root_cause_sort_key)
         server_failures = [process_exit for process_exit in failures if process_exit.process.rank is None]
+        other_hosts = self._membership.other_hosts()
         failure_context = Failure(
             of_server=bool(server_failures),
             others_run=any(worker.running for worker in self._workers),
             job_is_ending=self._view.is_ending(),
-            has_final_model=self._has_final_model(),
+            has_final_model=self._has_final_model() or other_hosts.have_final_model,
             only_checkpoints_remain=self._have_only_checkpoints_remained(),
+            first_host_is_lost=other_hosts.first_is_lost,
         )
         try:
             reaction = self.plan.method_traits.react(failure_context)
@@ -547,9 +549,8 @@ class Supervisor:
 
     def _log_event(self, event: str, process: WorkerProcess, **details: int) -> None:
         process_field = {"server": 0} if process.rank is None else {"worker": process.rank}
-        record: dict[str, Any] = {"time": time.time(), "event": event, **process_field, "attempt": process.attempt}
         try:
-            append_line(self.plan.directory.path / "events.jsonl", json.dumps(record | details))
+            record_event(self.plan.directory, event, **process_field, attempt=process.attempt, **details)
         except OSError as error:  # a full disk must not stop training
             self._progress.print_line(f"events.jsonl: {event} of {process.name} not written: {error.strerror}")
 

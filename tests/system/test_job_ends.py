@@ -1,15 +1,20 @@
 """A job ends by itself if a process is frozen, and stops if it loses its run directory."""
 
+import contextlib
 import os
 import shutil
 import signal
 import subprocess
 
 import pytest
+from support.cluster_of_hosts import Cluster
 from support.commands import gosgd, main
+from support.hosts import why_no_nixl
 from support.launching import PARTS, job_directories, pid_of, processes, start_torchrun, started, steps_made, until
-from support.run_files import summary_of
+from support.run_files import lines, summary_of
 from support.small_disk import disk
+
+from benchmarks.common.network_namespaces import network, why_none
 
 TRAIN = ("train", "own.yaml", "run.dir=run", "run.eval_every=0")
 LAST_STEP_OF_RANK_1 = """
@@ -27,6 +32,22 @@ class Late(nn.Linear):
             while self.how == "blocked" or time.monotonic() < end:
                 time.sleep(0.5) if self.how == "blocked" else sum(range(1000))
         return super().forward(x)
+"""
+WIDE = """
+
+def wide():
+    return nn.Sequential(nn.Linear(4, 100_000), nn.Linear(100_000, 2))
+"""
+GIVES_UP_SOON = """
+from gosgd.gossip.communication.parameter_server import client
+from gosgd.launch.rendezvous import relay
+
+client.RENDEZVOUS_TIMEOUT_S, relay.LEASE_S = 5.0, 3.0
+"""
+IMPATIENT = """
+from gosgd.launch.supervisor import unresponsive
+
+unresponsive.WAIT_S = 2.0
 """
 
 
@@ -81,6 +102,80 @@ def test_a_late_worker_is_killed_only_if_it_does_not_compute(job, how, killed):
     with started(job, *TRAIN, model, "train.steps=15", program=impatient) as launcher:
         finish(job, launcher)
     assert summary_of(job).get("unresponsive_workers") == killed
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_a_frozen_downpour_worker_is_killed_under_torchrun(job):
+    (job / "parts.py").write_text(PARTS + IMPATIENT)
+    (job / "slowly").touch()
+    with start_torchrun(job, "-m", "gosgd", *TRAIN, "exchange={method: downpour}", "train.steps=100") as launcher:
+        until(lambda: steps_made(1) > 3)
+        os.kill(pid_of(job, 1), signal.SIGSTOP)
+        (job / "slowly").unlink()
+        finish(job, launcher)
+    assert summary_of(job)["unresponsive_workers"] == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["frozen", "blocked"])
+@pytest.mark.parametrize("method", ["downpour", "easgd, mode: async", "gosgd"])
+@pytest.mark.in_ci("downpour-blocked")
+def test_a_job_ends_although_the_only_worker_of_another_host_is_unresponsive(job, method, how):
+    if method == "gosgd" and why_no_nixl():
+        pytest.skip(why_no_nixl())
+    (job / "parts.py").write_text(PARTS + LAST_STEP_OF_RANK_1 + IMPATIENT)
+    (job / "slowly").touch()
+    model = "model={name: 'parts:Late', how: blocked}"
+    with contextlib.ExitStack() as stack:
+        hosts = Cluster(job, 2)
+        stack.callback(hosts.end)
+        hosts.start_all("own.yaml", model, f"exchange={{method: {method}}}", "train.steps=60", "run.eval_every=0")
+        until((job / "late").exists)
+        if how == "frozen":
+            os.kill(pid_of(job, 1), signal.SIGSTOP)
+        assert hosts.ended() == [0, 0], hosts.errors(0) + hosts.errors(1)
+    summary = summary_of(job)
+    assert (summary["unresponsive_workers"], summary["interrupted"]) == ([1], False)
+    assert summary["steps"] >= 60
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_a_worker_that_is_busy_with_a_slow_link_is_not_unresponsive(job):
+    """The second host needs three times the wait for each push."""
+    if reason := why_none():
+        pytest.skip(reason)
+    (job / "parts.py").write_text(PARTS + IMPATIENT + WIDE)
+    with network(2) as net, contextlib.ExitStack() as stack:
+        net.limit(0, 4, queue_ms=50, also_received=True)
+        hosts = Cluster(job, 2, net)
+        stack.callback(hosts.end)
+        options = (
+            "model={name: 'parts:wide'}",
+            "exchange={method: downpour, n_push: 1, n_fetch: 9}",
+            "optimizer.lr=1e-6",
+        )
+        hosts.start_all("own.yaml", *options, "train={steps: 2, stop: each}", "run.eval_every=0")
+        assert hosts.ended() == [0, 0], hosts.errors(0) + hosts.errors(1)
+    assert not (job / "run/events.jsonl").exists(), lines(job / "run/events.jsonl")
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_a_host_gives_up_without_restarts_if_the_host_of_the_server_is_lost(job):
+    (job / "parts.py").write_text(PARTS + GIVES_UP_SOON)
+    (job / "slowly").touch()
+    with contextlib.ExitStack() as stack:
+        hosts = Cluster(job, 2)
+        stack.callback(hosts.end)
+        hosts.start_all("own.yaml", "exchange={method: downpour}")
+        until((job / "run/workers/1/metrics.jsonl").exists)
+        until(lambda: lines(job / "run/workers/1/metrics.jsonl"))
+        hosts.kill(0)
+        assert hosts.ended() == [1]
+        assert "the host of the parameter server is lost" in hosts.errors(1)
+    assert [line["event"] for line in lines(job / "run/events.jsonl")] == ["failure"]
 
 
 def contents(folder):

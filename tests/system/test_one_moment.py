@@ -9,10 +9,12 @@ import signal
 
 import pytest
 from safetensors.torch import load_file
+from support.cluster_of_hosts import Cluster
 from support.commands import main
 from support.counted_samples import BATCH_SIZE
-from support.launching import kill_all, processes, started, until
-from support.run_files import summary_of
+from support.hosts import why_no_nixl
+from support.launching import kill_all, processes, start_torchrun, started, until
+from support.run_files import lines, summary_of
 
 STEPS, PERIOD = 120, 10
 METHODS = {
@@ -72,10 +74,100 @@ def test_the_final_model_has_each_sample_and_the_reported_steps_after_a_kill(job
         kill(job, victim, chance.randrange(workers))
         err = launcher.communicate()[1]
     assert (main(["train", "job.yaml", "--resume", "auto"]) if victim == "job" else launcher.returncode) == 0, err
+    print(f"{case} {seed}: {workers} workers, every {checkpoint_every}, killed at {moment}")
+    check_final_model(job, method, workers, victim)
 
+
+def wait_for_steps(folder, steps):
+    until(lambda: (folder / "steps").exists() and (folder / "steps").stat().st_size >= steps)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["gosgd-workers", "downpour-worker", "downpour-workers", "easgd-server"])
+@pytest.mark.in_ci("gosgd-workers")
+def test_torchrun_on_one_node_recovers_as_the_launcher_does(job, case):
+    method, victim = case.split("-")
+    write_job(job, method, "loop", 2, 25)
+    with start_torchrun(job, "-m", "gosgd", "train", "job.yaml") as launcher:
+        wait_for_steps(job, STEPS)
+        kill(job, victim, 1)
+        err = launcher.communicate()[1]
+    assert launcher.returncode == 0, err
+    assert ("restart_all" in {line["event"] for line in lines(job / "run/events.jsonl")}) == (method == "gosgd")
+    check_final_model(job, method, 2, victim)
+
+
+@pytest.fixture
+def two_hosts(job):
+    hosts = Cluster(job, 2)
+    yield hosts
+    hosts.end()
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+def test_the_summary_says_that_several_hosts_have_restarted_from_a_snapshot(job, two_hosts):
+    write_job(job, "gosgd", "loop", 2, 25)
+    two_hosts.start_all("job.yaml", "train.epochs=3")
+    wait_for_steps(job, 2 * STEPS)
+    kill(job, "workers", 0)
+    assert two_hosts.ended() == [0, 0], two_hosts.errors(0) + two_hosts.errors(1)
+    (step,) = summary_of(job)["snapshot_restarts"]
+    assert 25 <= step < 3 * STEPS
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_the_summary_counts_the_lost_steps_that_nobody_repeats(job):
+    write_job(job, "downpour", "loop", 2, 25)
+    with started(job, "train", "job.yaml", "train.stop=each", "exchange.n_push=1000") as launcher:
+        wait_for_steps(job, STEPS)
+        kill(job, "worker", 1)
+        assert launcher.wait() == 0
+    model, summary = load_file(job / "run/final/model.safetensors"), summary_of(job)
+    assert summary["lost_steps"] > 0
+    assert summary["steps_total"] - summary["lost_steps"] == round(2 * model["clock"].item())
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_the_summary_names_a_worker_whose_checkpoint_was_too_old(job):
+    write_job(job, "gosgd", "loop", 2, 25)
+    assert main(["train", "job.yaml"]) == 0
+    assert "stale_workers" not in summary_of(job)
+    max((job / "run/checkpoints/worker-1").glob("step-*")).unlink()
+    assert main(["train", "job.yaml", "train.epochs=1.2", "--resume", "auto"]) == 0
+    assert summary_of(job)["stale_workers"] == [1]
+
+
+STAGGERED = """
+from support import counted_samples
+
+from gosgd.trainers.worker import checkpoint_timer
+
+
+def loop(worker, size):
+    counted_samples.checkpoint_timer = type("Unused", (), {})
+    checkpoint_timer.FIRST_CHECKPOINT_S = 1000.0 if worker.rank else 0.3
+    checkpoint_timer.save_interval_s = lambda *_: 1000.0
+    counted_samples.loop(worker, size)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_a_host_saves_a_checkpoint_when_another_one_does(job, two_hosts):
+    """Only the clock of the first host makes a checkpoint due."""
+    write_job(job, "downpour", "loop", 2, "auto")
+    (job / "staggered.py").write_text(STAGGERED)
+    two_hosts.start_all("job.yaml", "loop.name=staggered:loop", "train.epochs=1000")
+    until(lambda: len([*job.glob("run/checkpoints/worker-*/step-*")]) == 2)
+
+
+def check_final_model(job, method, workers, victim):
     model, summary = load_file(job / "run/final/model.safetensors"), summary_of(job)
     missing, clock = int((model["samples"] == 0).sum()), model["clock"].item()
-    print(f"{case} {seed}: {workers} workers, every {checkpoint_every}, killed at {moment}: {missing=} {clock=:.1f}")
     assert STEPS <= summary["steps"] <= STEPS + 1
     if method in ("persyn", "fully_sync"):
         assert (model["samples"] * workers).round().eq(1).all()

@@ -126,7 +126,8 @@ def test_a_gossip_job_whose_workers_all_die_continues_near_its_last_checkpoint(j
     def kill() -> None:
         until(lambda: steps_made(0) > 40 and steps_made(1) > 40)
         kill_all([pid_of(job, rank) for rank in range(2)])
-        until(lambda: len(resumed_steps(job, "worker-*/attempt-1/stderr.log")) == 2)
+        # A worker may be restarted alone first, if the launcher notices its failure before the other one.
+        until(lambda: len(resumed_steps(job, "worker-*/attempt-*/stderr.log")) >= 2)
         (job / "slowly").unlink()
 
     (job / "slowly").touch()

@@ -9,7 +9,6 @@ import subprocess
 import threading
 import time
 from collections import Counter
-from pathlib import Path
 
 import pytest
 import torch
@@ -326,15 +325,10 @@ def cut_off(hosts, net, own):
 
 
 def kill_the_server(hosts, net, own):
-    """Kill the server, and check that worker 0 starts a new one and that all workers reconnect."""
-    (server,) = [
-        pid
-        for pid in processes(hosts.job)
-        if b"-m\0gosgd.launch.workers.server_main" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    ]
-    kill_all([server])
+    """Kill the server, and check that its host starts a new one and that all workers reconnect."""
+    kill_all([int((hosts.job / "run/server/pid").read_text())])
     (hosts.job / "held").unlink()
-    until(lambda: "the parameter server has failed (exit code -9); restart 1 of 3" in hosts.errors(0))
+    until(lambda: "the server was killed by SIGKILL; restart 1 of 3" in hosts.errors(0))
     for host in range(3):
         until(lambda host=host: re.search(rf"worker {host}: reconnected after [\d.]+ s", hosts.errors(host)))
 

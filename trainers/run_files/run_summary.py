@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NotRequired
 
 from typing_extensions import TypedDict
 
+from gosgd.trainers.run_files.events import EventSummary, add_events
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import to_json, write_atomically
 from gosgd.utils.format_versions import SUMMARY
@@ -32,7 +33,7 @@ class WorkerCoverage(TypedDict):
     missing: list[int]
 
 
-class RunSummary(TypedDict):
+class RunSummary(EventSummary):
     """The task-independent entries of final/summary.json. All other entries are task metrics, such as `loss`."""
 
     format_version: int
@@ -61,7 +62,6 @@ class RunSummary(TypedDict):
     deviations: NotRequired[list[Deviation]]
     missing_workers: NotRequired[list[int]]  # ranks whose last weights the final model lacks
     repaired_workers: NotRequired[list[int]]  # ranks whose last weights it has from their checkpoints
-    unresponsive_workers: NotRequired[list[int]]  # ranks that the launcher has killed, because the job could not end
     allowed: NotRequired[list[str]]  # the checks that the user has turned off
     orthogonal_share: NotRequired[float]  # of the trained weights, with Muon or `orthogonalize`
     best: NotRequired[dict[str, Any] | None]
@@ -105,7 +105,7 @@ def build_run_summary(
 
 
 def empty_summary(name: str, method: str, workers: int, directory: RunDirectory) -> RunSummary:
-    return {
+    summary: RunSummary = {
         "format_version": SUMMARY.version,
         "name": name,
         "method": method,
@@ -122,6 +122,7 @@ def empty_summary(name: str, method: str, workers: int, directory: RunDirectory)
         "job": directory.job_number(),
         "diverged": False,
     }
+    return add_events(summary, directory)
 
 
 def summary_text(summary: RunSummary, metrics: Mapping[str, float | None]) -> str:

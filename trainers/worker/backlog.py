@@ -12,10 +12,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TypedDict
 
-from gosgd.gossip.communication.membership.member import StopReason, WorkerId
+from gosgd.gossip.communication.membership.member import State, StopReason, WorkerId
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.data.sampling.batch_pool import BatchPool, PoolRecord
+from gosgd.trainers.run_files.events import record_event
+from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.worker.training_state import BatchStream
 
 _LEDGER = struct.Struct("=qq")
@@ -49,8 +51,10 @@ class Backlog:
         repeats: False if each worker takes a fixed number of steps, so that no other can make up for them.
     """
 
-    def __init__(self, exchange: Exchange, streams: Sequence[BatchStream], repeats: bool) -> None:
-        self._exchange, self._streams = exchange, streams
+    def __init__(
+        self, exchange: Exchange, directory: RunDirectory, streams: Sequence[BatchStream], repeats: bool
+    ) -> None:
+        self._exchange, self._directory, self._streams = exchange, directory, streams
         self._shard = exchange.job.shard or Shard()
         self._is_on = exchange.traits.rejoins and not exchange.traits.steps_together
         self._repeats = self._is_on and repeats
@@ -85,10 +89,20 @@ class Backlog:
                     pool.roll_back(0, claimed, batches)
         elif predecessors and (not has_joined or self._lost_steps > self._read(predecessors[-1])[1]):
             self._roll_back()
+            if self._lost_steps and not has_joined and exchange.status.state == State.ACTIVE:
+                self.report("snapshot_restart", step=exchange.job_step)
         else:
             steps = sum(map(self._adopt, predecessors))
+            if steps and not self._repeats:
+                self.report("lost_steps", steps=steps)
         (exchange.owed_steps,) = self._shard.agree(steps * self._repeats)
         self.update()
+
+    def report(self, event: str, **details: int) -> None:
+        """Record for the summary what the final model will lack."""
+        if self._shard.index == 0:
+            with contextlib.suppress(OSError):  # a full disk must not stop training
+                record_event(self._directory, event, worker=self._exchange.me.rank, **details)
 
     def _roll_back(self) -> None:
         """All workers have failed, and the job continues from an earlier snapshot of the weights."""

@@ -3,7 +3,6 @@
 import contextlib
 import logging
 import math
-import os
 import time
 from collections.abc import Callable, Iterator
 from functools import cached_property
@@ -11,6 +10,7 @@ from functools import cached_property
 from torch.distributed import Store
 
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.runtime.lifecycle.checkpoint_rounds import CheckpointRounds
 from gosgd.gossip.runtime.lifecycle.stop_barrier import StopBarrier
 from gosgd.trainers.checkpoints.selection import Checkpoints
 from gosgd.utils.save_interval import save_interval_s
@@ -28,7 +28,7 @@ class CheckpointTimer:
 
     Workers that resume together must save the same step. Each counts itself in the job's store once its own time has
     come, so the worker with the slowest disk sets the interval. The last one makes all meet at a `StopBarrier`.
-    Asynchronous workers never wait: when one saves, the others on its host do so after their current step.
+    Asynchronous workers never wait: when one saves, the others do so after their current step.
 
     Args:
         is_stopping: returns whether the job has received a stop signal, after which the final checkpoint comes anyway.
@@ -43,14 +43,12 @@ class CheckpointTimer:
         self._agreements = 0
         traits = exchange.traits
         self._follows_peers = traits.rejoins and not traits.steps_together
-        self._rounds_file = exchange.job.directory.path / "checkpoint-rounds"  # its size is their number
+        self._rounds = CheckpointRounds(exchange.job.directory)
         self._round = 0
 
     def start(self) -> None:
         """Call this before the first step."""
-        if self._follows_peers:
-            self._rounds_file.touch(0o600)
-            self._round = self._rounds_file.stat().st_size
+        self._round = self._rounds.newest()
         self._since = time.monotonic()
 
     def is_due(self) -> bool:
@@ -87,10 +85,10 @@ class CheckpointTimer:
             self._barrier = None
 
     def _has_round_begun(self) -> bool:
-        newest = self._rounds_file.stat().st_size
+        newest = self._rounds.newest()
         if newest == self._round and time.monotonic() - self._since >= self._interval_s():
             newest += 1
-            os.truncate(self._rounds_file, newest)
+            self._rounds.begin(newest)
         has_begun, self._round = newest != self._round, newest
         return has_begun
 

@@ -78,7 +78,7 @@ class WorkerCheckpoints:
             independent=exchange.traits.own_checkpoints_only,
             local_workers=len(exchange.job.local_ranks),
         )
-        self.backlog = Backlog(exchange, local.streams, repeats=options.stop == "total")
+        self.backlog = Backlog(exchange, directory, local.streams, repeats=options.stop == "total")
         self._arrears: Arrears | None = None
         self._is_from_server = False
         self.restored_global_step = 0
@@ -327,6 +327,8 @@ class WorkerCheckpoints:
         """Load this worker's part of the moment from which an asynchronous job resumes."""
         moment = find_moment(self.files, self._exchange, self._directory, self._options)
         self._arrears, self._is_from_server = moment.arrears, moment.is_from_server
+        if moment.is_stale and self._exchange.traits.pushes:  # the peer's weights lack what was still on its way
+            self.backlog.report("stale_checkpoint")
         return moment.checkpoint
 
     def furthest(self) -> Checkpoint | None:

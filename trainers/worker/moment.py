@@ -32,11 +32,13 @@ class Moment:
         checkpoint: the worker's own if possible, with the parts that other files replace.
         arrears: None if the checkpoints do not record the workers' backlogs.
         is_from_server: whether the weights and the step count are those of a snapshot that no checkpoint matches.
+        is_stale: whether this worker's own weights were too old, and a peer's replace them.
     """
 
     checkpoint: Checkpoint | None
     arrears: Arrears | None = None
     is_from_server: bool = False
+    is_stale: bool = False
 
 
 def server_state(state: dict[str, Any]) -> dict[str, Any]:
@@ -80,12 +82,13 @@ def _join_checkpoints(files: Checkpoints, exchange: Exchange, own: Checkpoint) -
     if newer is not None:
         _log.info("worker %d: loading the newer weights of worker %d", rank, newer[0].worker)
         state = _with_weights_of(newer, own)
+    is_stale = newer is not None and exchange.resumes_own_weights
     if (
         "backlog" not in state
         or rank not in exchange.job.local_ranks
         or (latest := _find_latest(files, own, newer, [*exchange.job.local_ranks])) is None
     ):
-        return Moment((metadata, state))
+        return Moment((metadata, state), is_stale=is_stale)
     record: BacklogRecord = latest[1]["backlog"]
     is_own = metadata.worker == rank and state["backlog"]["ranks"] == record["ranks"]
     own_record: BacklogRecord | None = state["backlog"] if is_own else None
@@ -99,7 +102,8 @@ def _join_checkpoints(files: Checkpoints, exchange: Exchange, own: Checkpoint) -
             method_state["updates_version"] = center["version"]
     if newer is not None and "updates" not in method_state:
         own_record = None
-    return Moment((metadata, state | {"exchange": method_state}), find_arrears(rank, record, own_record))
+    arrears = find_arrears(rank, record, own_record)
+    return Moment((metadata, state | {"exchange": method_state}), arrears, is_stale=is_stale)
 
 
 def _with_weights_of(newer: Checkpoint, own: Checkpoint) -> dict[str, Any]:

@@ -427,7 +427,7 @@ class OwnStatus(WorkerStatus):
         self._control_block[control_block.NOTE_COUNT] += 1
 
     def advance_heartbeat(self) -> None:
-        """Increment the heartbeat counter. Only one thread may call this."""
+        """Change the heartbeat counter. Calls from several threads may count as one."""
         self._control_block[control_block.HEARTBEAT] += 1
 
     def set_load_notice(self, notice: int) -> None:

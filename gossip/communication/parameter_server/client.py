@@ -68,7 +68,7 @@ class LocalAddress:
 
 
 class RemoteAddress:
-    """Like `LocalAddress`, but for a remote server whose address worker 0 publishes in torchrun's store."""
+    """Like `LocalAddress`, but for a remote server whose address is published in the rendezvous store."""
 
     grace_s = 5.0
 
@@ -78,9 +78,9 @@ class RemoteAddress:
         self._failing_since: float | None = None
 
     def connect(self) -> tuple[socket.socket, bytes]:
-        if self._address is None:
-            self._address = self._look_up_address()
         try:
+            if self._address is None:
+                self._address = self._look_up_address()
             sock = socket.create_connection(self._address, _CONNECT_TIMEOUT_S)
         except OSError as error:
             self._failing_since = self._failing_since or time.monotonic()
@@ -459,7 +459,7 @@ class CentralClient:
             wait.check()
             with contextlib.suppress(EOFError, OSError):
                 sock, key = self._address.connect()
-                self._channel = SocketChannel(sock, transport.deadline)
+                self._channel = SocketChannel(sock, transport.deadline, self._show_life)
                 while not self._channel.poll(_POLL_S):  # the server process may be suspended
                     wait.check()
                 self._channel.authenticate(key, handshake)
@@ -468,6 +468,11 @@ class CentralClient:
                 return response
             self._disconnect()
             time.sleep(_RETRY_DELAY_S)
+
+    def _show_life(self) -> None:
+        """Tell the launcher that this worker waits for a slow link or for the server, and is not blocked itself."""
+        if isinstance(self._address, RemoteAddress):
+            self._transport.status.advance_heartbeat()
 
     def _warn(self, text: str, *values: object) -> None:
         _log.warning(f"worker %d: {text}", self._rank, *values)
@@ -485,6 +490,7 @@ class CentralClient:
         assert self._channel is not None
         while not self._channel.poll(_POLL_S):
             wait.check()
+            self._show_life()
         response = self._channel.receive(self.buffer)
         if "refused" in response:
             raise (UserError if response["mistake"] else RuntimeError)(response["refused"])

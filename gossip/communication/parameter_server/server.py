@@ -8,7 +8,7 @@ import socket
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import wait
@@ -39,6 +39,8 @@ METRICS_INTERVAL_S = 5.0
 GRACE_S, OUTAGE_GRACE_S = 5.0, 60.0
 """How long a remote worker may take to reconnect before it counts as failed. The first value applies when its host
 closed the connection, as after a crash, and the second after a network outage."""
+REMOTE_RESTART_S = 300.0
+"""How long the end of a job waits for the restart of a failed remote worker, whose whole host may be lost."""
 _POLL_S = 0.1
 _ACCEPT_RETRY_S = 0.5
 _MAX_HANDSHAKES = 64
@@ -71,6 +73,7 @@ class Server:
         folder: directory for on-disk snapshots, or None to disable them.
         listener: listening socket for remote workers.
         key: authentication key. Defaults to a random key, which local workers read from `directory`.
+        local_ranks: the workers of the launcher on this host. By default, all.
     """
 
     def __init__(
@@ -82,14 +85,16 @@ class Server:
         folder: Path | None = None,
         listener: socket.socket | None = None,
         key: bytes = b"",
+        local_ranks: Container[int] | None = None,
     ) -> None:
+        self._local_ranks = range(directory.capacity) if local_ranks is None else local_ranks
         self._directory, self._restarts, self._log_metrics, self._snapshot_dir = directory, restarts, report, folder
         self._deadline = time.monotonic() + start_s
         self._members = JobMembers(directory)
         self._lock = threading.Condition()
         self._newest_load = LoadTag()
         self._clients: dict[int, _Client] = {}
-        self._failed_ranks: set[int] = set()
+        self._failed_ranks: dict[int, float] = {}  # with the monotonic time of the failure
         # Limit local and remote handshakes separately, so that network clients cannot lock out local workers.
         self._handshake_limits = {remote: threading.BoundedSemaphore(_MAX_HANDSHAKES) for remote in (False, True)}
         self._request_timings: list[tuple[str, int, float, float]] = []
@@ -210,7 +215,7 @@ class Server:
         rank = client.member.rank
         has_left = self._central is not None and self._central.has_left[rank] == 1
         if not has_left:
-            self._failed_ranks.add(rank)
+            self._failed_ranks[rank] = time.monotonic()
             _log.warning(
                 "parameter server: worker %d has disconnected without leaving the job; the worker has failed or lost"
                 " its network connection",
@@ -236,7 +241,10 @@ class Server:
             and self._members.status_of(WorkerId(rank, generation_count - 1)).gone
         ):
             return True
-        return rank in self._failed_ranks and (self._shutting_down or not self._restarts)
+        if rank not in self._failed_ranks:
+            return False
+        is_overdue = rank not in self._local_ranks and time.monotonic() - self._failed_ranks[rank] > REMOTE_RESTART_S
+        return self._shutting_down or not self._restarts or is_overdue
 
     # ---- per-connection threads
 
@@ -301,7 +309,7 @@ class Server:
                 if channel.remote:
                     client.remote = RemoteWorker(self._directory, rank, client.buffer, model[1])
             client.channel, client.reconnect_by, self._clients[rank] = channel, math.inf, client
-            self._failed_ranks.discard(rank)
+            self._failed_ranks.pop(rank, None)
             self._snapshot_s = handshake["snapshot_s"]
             request, op_number = (0, 0) if self._central is None else self._central.last(rank)
             version = 0 if self._central is None else self._central.version
@@ -427,7 +435,7 @@ class Server:
         client.proposal = Snapshot(client.buffer, message["parameters"], message["version"], client.model[1])
         while self._central is None:
             proposals = {rank: other.proposal for rank, other in self._clients.items() if other.proposal is not None}
-            missing_ranks = self._expected_ranks() - self._failed_ranks - {*proposals}
+            missing_ranks = self._expected_ranks() - {*self._failed_ranks, *proposals}
             if client.channel.poll():
                 raise EOFError("the worker has disconnected")
             if missing_ranks and time.monotonic() < self._deadline:
@@ -438,7 +446,7 @@ class Server:
                     "parameter server: starting without workers %s, which have not started", sorted(missing_ranks)
                 )
                 # Connected workers do not count as failed, because they may still be uploading their weights.
-                self._failed_ranks |= missing_ranks - {*self._clients}
+                self._failed_ranks |= dict.fromkeys(missing_ranks - {*self._clients}, time.monotonic())
             rank = max(proposals, key=lambda rank: (proposals[rank].version, self._clients[rank].is_resumed, -rank))
             snapshot = proposals[rank]
             source = f"worker {rank}'s vector"

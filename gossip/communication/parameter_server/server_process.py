@@ -21,6 +21,7 @@ from gosgd.gossip.communication.membership.liveness_locks import is_held, try_lo
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
 from gosgd.gossip.communication.parameter_server.server import Server
+from gosgd.gossip.communication.store.relayed_store import supervised_hosts
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.store.signed_records import job_key
 from gosgd.utils.stop_signals import handle_stop_signals
@@ -66,6 +67,8 @@ def serve(
     network_options: dict[str, Any] = {}
     if _LISTENER_FD_ENV in os.environ:
         network_options = {"listener": socket.socket(fileno=int(os.environ[_LISTENER_FD_ENV])), "key": job_key()}
+    elif supervised and (hosts := supervised_hosts(directory, None, 0)) is not None:
+        network_options = {"listener": listen(hosts), "key": hosts.key, "local_ranks": hosts.local_ranks}
     server = Server(directory, supervised, report, folder=folder, **network_options)
     handle_stop_signals(lambda signum, frame: server.end())
     server.run(None if supervised else sys.stdin.fileno())

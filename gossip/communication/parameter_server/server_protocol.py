@@ -13,7 +13,7 @@ import select
 import socket
 import struct
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import Connection, answer_challenge, deliver_challenge
 from pathlib import Path
@@ -56,10 +56,16 @@ class ServerLostError(RuntimeError):
 
 
 class SocketChannel:
-    """One end of a worker-server connection. Takes ownership of the socket, and is used by one thread at a time."""
+    """One end of a worker-server connection. Takes ownership of the socket, and is used by one thread at a time.
 
-    def __init__(self, sock: socket.socket, deadline: Deadline | None = None) -> None:
-        self._deadline = deadline or Deadline()
+    Args:
+        on_transfer: called repeatedly while a vector crosses the network.
+    """
+
+    def __init__(
+        self, sock: socket.socket, deadline: Deadline | None = None, on_transfer: Callable[[], None] = lambda: None
+    ) -> None:
+        self._deadline, self._on_transfer = deadline or Deadline(), on_transfer
         sock.settimeout(None)
         self.remote = sock.family != socket.AF_UNIX
         for option in _SOCKET_OPTIONS if self.remote else ():
@@ -132,6 +138,7 @@ class SocketChannel:
             poller.register(sock, direction)
             while data:
                 self._deadline.check()
+                self._on_transfer()
                 if not poller.poll(_POLL_MS):
                     continue
                 nbytes = sock.send(data, socket.MSG_DONTWAIT) if direction == select.POLLOUT else sock.recv_into(data)

@@ -116,11 +116,12 @@ class HostFile:
         _write_record(directory.path, _HOST_FILE, json.dumps(asdict(self)))
 
 
-def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | None:
+def supervised_hosts(directory: ShmDirectory, rank: int | None, shard: int) -> Hosts | None:
     """Load the multi-host settings that the launcher wrote for this worker, or return None in a single-host job.
 
     Args:
         directory: the job's top-level shared-memory directory.
+        rank: None for the parameter server.
         shard: index of this process within a multi-GPU worker. Processes with the same index exchange weights.
     """
     try:
@@ -137,5 +138,6 @@ def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | 
         host_file.elastic,
         host_file.address,
     )
-    hosts.skip_generations(rank, host_file.generations[host_file.ranks.index(rank)])
+    if rank is not None:
+        hosts.skip_generations(rank, host_file.generations[host_file.ranks.index(rank)])
     return hosts

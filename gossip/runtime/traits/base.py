@@ -33,6 +33,7 @@ class Failure:
         others_run: whether any worker of this launcher is still running.
         job_is_ending: whether any worker has completed all its steps.
         only_checkpoints_remain: whether no running worker has weights, and the launcher can resume the job from disk.
+        first_host_is_lost: whether rank 0 belongs to another launcher, which has left the job or cannot be reached.
     """
 
     of_server: bool
@@ -40,6 +41,7 @@ class Failure:
     job_is_ending: bool
     has_final_model: bool
     only_checkpoints_remain: bool = False
+    first_host_is_lost: bool = False
 
 
 class Reaction(Enum):

@@ -35,6 +35,8 @@ class ParameterServerTraits(RejoiningTraits):
         """Restart the processes. The workers wait while the server is restarted."""
         if failure.has_final_model:
             return Reaction.FINISH
+        if failure.first_host_is_lost:
+            raise JobCannotContinueError("the host of the parameter server is lost; continue with --resume auto")
         if failure.of_server and not self.restarts_server:
             raise JobCannotContinueError(
                 f"a {self.method} job stops when its parameter server fails (exchange.server_loss); continue with"
