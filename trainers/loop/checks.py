@@ -81,9 +81,9 @@ class LoopChecks:
             self._rates.close()
 
     def _suspect(self, check: str, problem: str) -> None:
-        """A finished job has often ended a cycle, so its extension proves nothing."""
+        """A finished job has often ended a cycle, so its extension only raises a suspicion."""
         state = self._state
-        if not state.is_extended and check not in self._checks.allowed and state.suspicions.is_proved(check):
+        if check not in self._checks.allowed and state.suspicions.is_proved(check) and not state.is_extended:
             self._resume_checks.fail(check, problem)
 
     def _test_suspicions(self) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from support.commands import main
 from support.cyclic_loops import KINDS
+from support.launching import start_torchrun
 from support.loop_jobs import assert_same_weights, summary, train, train_script
 
 pytestmark = pytest.mark.slow
@@ -77,6 +78,28 @@ def test_a_correct_loop_is_resumed_and_extended_where_its_cycles_end(kind, capfd
     if "total_steps" not in kind and "ema" not in kind:
         train("whole", "train.steps=40", *settings)
         assert_same_weights("run", "whole")
+
+
+@pytest.mark.parametrize("is_saved", [False, True])
+@pytest.mark.in_ci("False")
+def test_an_extension_tells_a_forgotten_counter_from_a_saved_one(is_saved, capfd):
+    loop = f"loop={{name: 'support.cyclic_loops:with_own_counter', is_saved: {is_saved}}}"
+    command = ["train", "loop.yaml", "run.dir=run", loop, *ARGUMENTS]
+    assert [main([*command, f"train.steps={steps}"]) for steps in (10, 20)] == [0, 0 if is_saved else 2]
+    assert ("add schedule_position to run.allow" in capfd.readouterr().err) != is_saved
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_the_second_resume_also_comes_at_once_under_torchrun(is_saved):
+    loop = f"loop={{name: 'support.cyclic_loops:with_own_counter', is_saved: {is_saved}}}"
+    command = "-m", "gosgd", "train", "loop.yaml", "run.dir=run", loop, "exchange={method: gosgd}", "--resume", "auto"
+    for steps in (10, 60):
+        settings = f"train={{steps: {steps}, stop: each}}", "run.allow=[different_learning_rates]"
+        with start_torchrun(Path.cwd(), *command, *settings) as process:
+            err = process.communicate()[1]
+    assert ("add schedule_position to run.allow" in err) != is_saved
+    assert (process.returncode == 0) == is_saved, err
 
 
 @pytest.mark.nightly
