@@ -243,7 +243,11 @@ JOB = ["own.yaml", "train.steps=1000", "run.log_every=2", "run.checkpoint_every=
 
 
 @pytest.mark.in_ci("persyn")
-@pytest.mark.parametrize("exchange", ["{method: persyn, tau: 5}", "{method: gosgd}"], ids=["persyn", "gosgd"])
+@pytest.mark.parametrize(
+    "exchange",
+    ["{method: persyn, tau: 5}", "{method: gosgd}", "{method: downpour}"],
+    ids=["persyn", "gosgd", "downpour"],
+)
 def test_a_job_on_two_nodes_is_preempted_and_resumes(slurm, job, exchange):
     assert main(["launch", "slurm", *JOB, f"exchange={exchange}", "--nodes", "2", "--workers-per-node", "1"]) == 0
     preempt_and_finish(slurm, job, "runs/own/slurm.sh", job / "runs/own")
