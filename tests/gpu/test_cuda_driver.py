@@ -2,6 +2,7 @@
 
 import ctypes
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from support.remote_objects import in_new_process, reaped
 
 from gosgd.gossip.communication.transports.cuda_driver import Driver, DriverError
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, get_cuda_ipc
+from gosgd.gossip.communication.transports.descriptor_inbox import DescriptorInbox
 from gosgd.gossip.communication.transports.remote.nixl import Agent
 
 pytestmark = pytest.mark.gpu
@@ -32,36 +34,33 @@ def in_new_thread(function):
         return thread.submit(function).result()
 
 
-class Reader:
-    def last_of(self, handle):
-        ipc = CudaIpc(GPU)
-        mapped = ipc.map(handle, ELEMENTS, torch.float16)
-        value = mapped[-1].item()
-        ipc.unmap(mapped)
-        return value
+class Owner:
+    def offer(self, directory):
+        ipc, inbox = CudaIpc(GPU), DescriptorInbox(directory, "owner")
+        self.vector = ipc.make(ELEMENTS, torch.float16)
+        self.vector[-1] = 5
+        torch.cuda.synchronize()
+        assert inbox.connect("reader")
+        inbox.send("reader", "weights", ipc.export(self.vector))
 
 
-def test_ipc_memory_can_be_allocated_mapped_by_peer_and_freed():
-    ipc = CudaIpc(GPU)
-    vector, handle = ipc.make(ELEMENTS, torch.float16)
-    assert (len(handle), vector.numel(), vector.device) == (64, ELEMENTS, GPU)
-    vector[-1] = 5
-    torch.cuda.synchronize()
-    with reaped([in_new_process(Reader)]) as (reader,):
-        reader.answer()
-        assert reader.ask("last_of", handle) == 5
-    before = free_memory()
-    ipc.free(vector)
-    assert free_memory() >= before + 2 * ELEMENTS
+def test_shared_memory_outlives_its_killed_owner(tmp_path):
+    with closing(DescriptorInbox(tmp_path, "reader")) as inbox, reaped([in_new_process(Owner)]) as (owner,):
+        owner.answer()
+        owner.ask("offer", tmp_path)
+        owner.kill()
+        torch.full((1 << 28,), 9.0, device=GPU)  # might reuse the memory if it had been freed
+        (mapped,) = (CudaIpc(GPU).map(descriptor, ELEMENTS, torch.float16) for _, descriptor in inbox.receive())
+    assert (mapped.numel(), mapped.device, mapped[-1].item()) == (ELEMENTS, GPU, 5)
 
 
-@pytest.mark.gpu(only="stand-in")
-def test_allocation_is_freed_when_ipc_is_unsupported(monkeypatch):
-    monkeypatch.setenv("STANDIN_NO_IPC", "1")
+@pytest.mark.gpu(only="stand-in")  # other processes change the free memory of a real GPU
+def test_shared_memory_is_freed_with_its_last_view():
     ipc = get_cuda_ipc(torch.zeros(1, device=GPU))
     before = free_memory()
-    with pytest.raises(DriverError, match="cuIpcGetMemHandle: CUDA_ERROR_NOT_SUPPORTED"):
-        ipc.make(1, torch.float32)
+    view = ipc.make(1 << 20, torch.float32)[5:]
+    assert free_memory() == before - (4 << 20)
+    del view
     assert free_memory() == before
 
 

@@ -1,15 +1,15 @@
 """Test workers whose message buffers are in device memory: on a GPU, or in files that emulate CUDA IPC."""
 
-import itertools
 import math
 import mmap
 import os
-from pathlib import Path
+import tempfile
+import weakref
 from typing import Any
 
 import torch
 from support.members import Actor, Processes
-from support.remote_objects import Handle, in_new_process, process_state
+from support.remote_objects import Handle, in_new_process
 from torch import Event, Tensor
 
 from gosgd.gossip.communication.membership.control_block import WorkerId
@@ -23,14 +23,13 @@ from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 class FileIpc(CudaIpc):
-    """Emulates CUDA IPC with files. As in CUDA, a mapping stays valid after its owner exits, but a handle does not.
+    """Emulates CUDA IPC with files. As in CUDA, the memory lives until its last descriptor and mapping are gone.
 
     It is used where the CUDA emulator does not work: for workers that share a process, and with NIXL.
 
     Args:
-        folder: where the files are created.
-        barred: whether mapping another process's memory fails.
-        corrupt: whether mapped memory reads as zeros, as on machines whose IOMMU redirects peer access.
+        barred: whether mapping another worker's memory fails.
+        corrupt: whether another worker's memory reads as zeros, as on machines whose IOMMU redirects peer access.
         room: how many elements can be allocated after the first vector, which is the test pattern.
 
     Attributes:
@@ -40,40 +39,46 @@ class FileIpc(CudaIpc):
 
     device = torch.device("cpu")
 
-    def __init__(self, folder: Path, barred: bool = False, corrupt: bool = False, room: float = math.inf) -> None:
-        self._folder, self._barred, self._corrupt = folder, barred, corrupt
-        self._numbers = itertools.count()
-        self._room = room
-        self.made = self.mapped = 0
+    def __init__(self, barred: bool = False, corrupt: bool = False, room: float = math.inf) -> None:
+        self._barred, self._corrupt, self._room = barred, corrupt, room
+        self._files: dict[int, int] = {}
+        self.mapped = 0
 
-    def make(self, elements: int, dtype: torch.dtype) -> tuple[Tensor, bytes]:
+    @property
+    def made(self) -> int:
+        return len(self._files)
+
+    def make(self, elements: int, dtype: torch.dtype) -> Tensor:
         if self.made:
             if elements > self._room:
-                raise DriverError(2, "cuMemAlloc_v2: CUDA_ERROR_OUT_OF_MEMORY")
+                raise DriverError(2, "cuMemCreate: CUDA_ERROR_OUT_OF_MEMORY")
             self._room -= elements
-        path = self._folder / f"memory-{os.getpid()}-{id(self)}-{next(self._numbers)}"
-        path.write_bytes(bytes(elements * dtype.itemsize))
-        self.made += 1
-        return self._tensor(path, dtype), f"{os.getpid()} {path}".encode()
+        with tempfile.TemporaryFile() as opened:
+            file = os.dup(opened.fileno())
+        os.ftruncate(file, elements * dtype.itemsize)
+        vector = torch.frombuffer(mmap.mmap(file, 0), dtype=dtype)
+        self._files[vector.data_ptr()] = file
+        weakref.finalize(vector.untyped_storage(), self._free, vector.data_ptr(), elements)
+        return vector
 
-    def map(self, handle: bytes, elements: int, dtype: torch.dtype) -> Tensor:
-        maker, _, path = handle.decode().partition(" ")
-        if self._barred or process_state(int(maker)) in ("", "Z"):
+    def _free(self, address: int, elements: int) -> None:
+        os.close(self._files.pop(address))
+        self._room += elements
+
+    def export(self, vector: Tensor) -> int:
+        return os.dup(self._files[vector.data_ptr()])
+
+    def map(self, descriptor: int, elements: int, dtype: torch.dtype) -> Tensor:
+        is_foreign = not any(os.path.sameopenfile(descriptor, file) for file in self._files.values())
+        if self._barred and is_foreign:
             raise DriverError("no way there")
+        vector = torch.frombuffer(mmap.mmap(descriptor, 0), dtype=dtype)[:elements]
         self.mapped += 1
-        theirs = self._tensor(Path(path), dtype)[:elements]
-        return torch.zeros_like(theirs) if self._corrupt else theirs
+        weakref.finalize(vector.untyped_storage(), self._unmap)
+        return torch.zeros_like(vector) if self._corrupt and is_foreign else vector
 
-    def free(self, vector: Tensor) -> None:
-        self.made -= 1
-        self._room += len(vector)
-
-    def unmap(self, vector: Tensor) -> None:
+    def _unmap(self) -> None:
         self.mapped -= 1
-
-    def _tensor(self, path: Path, dtype: torch.dtype) -> Tensor:
-        with path.open("r+b") as file:
-            return torch.frombuffer(mmap.mmap(file.fileno(), 0), dtype=dtype)
 
 
 class DeviceActor(Actor):
@@ -91,7 +96,11 @@ class DeviceActor(Actor):
         self._weights = torch.zeros(dimension, device=self.where)
         self._device = backend_for(self._weights)
         self._differing = torch.zeros((), dtype=torch.long, device=self.where)
-        return FileIpc(directory.path) if self.kind == "cpu" else CudaIpc(self.where)
+        return FileIpc() if self.kind == "cpu" else CudaIpc(self.where)
+
+    def gpu_slots_of(self, member: WorkerId) -> int:
+        self.transport._gpu.receive_offers()
+        return sum(owner == member != self.transport.me and index >= 0 for owner, index in self.transport._gpu._slots)
 
     def torn_messages(self) -> int:
         return int(self._differing)
@@ -151,4 +160,5 @@ class OnGpu(Processes):
         return in_new_process(CudaActor, str(self.directory.path), *arguments)
 
     def slots_of(self, member: WorkerId) -> int:
-        return len(list(self.directory.path.glob(f"{member.rank}-{member.generation}.ipc-*")))
+        """Count the member's buffers that the other living workers keep allocated."""
+        return max(actor.ask("gpu_slots_of", member) for actor in self.members.values())

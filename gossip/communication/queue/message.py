@@ -84,7 +84,6 @@ class Peer(KnownPeer):
 
     pending: dict[int, PendingSend] = field(default_factory=dict)  # unacknowledged messages to the peer, by block
     read_steps: int = 0  # the sender's steps for which the last acknowledged messages were unread
-    slot_lost: bool = False  # a message buffer of this peer could not be mapped; retry once the peer has exited
     next_block: int = 0  # next block of the model to send if the peer has just joined and needs weights
     net_sent: int = 0  # push-sum weight sent to the peer minus the weight received from it
 

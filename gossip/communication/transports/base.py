@@ -29,7 +29,7 @@ wait a round trip for the receiver's request (rendezvous), which gives flow cont
 
 
 class SlotLostError(LookupError):
-    """A message buffer is no longer accessible, because its sender has exited."""
+    """A message buffer is on a GPU that this worker has turned out to be unable to read."""
 
 
 class ReplacedError(RuntimeError):
@@ -166,7 +166,7 @@ class Transport(MemberTable):
         """Allocate another message buffer in the background, unless an allocation is already in progress."""
 
     def map_slots(self, member: WorkerId) -> None:
-        """Hook that maps a new peer's message buffers before its first message arrives. A no-op by default."""
+        """Check the access to a new peer's memory, before any message between the two. A no-op by default."""
 
     def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
         """Encode the buffer index `slot` and the message dtype as an int, or None if `receiver` cannot read it yet.
@@ -181,7 +181,7 @@ class Transport(MemberTable):
         """Return a worker's message buffer. `word` encodes the buffer's index and dtype, as returned by `slot_word`.
 
         Raises:
-            SlotLostError: the buffer was freed when its owner exited.
+            SlotLostError: the buffer cannot be read. Later messages use host memory.
         """
 
     @abstractmethod

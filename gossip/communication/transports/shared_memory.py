@@ -16,7 +16,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import ModelIdentity
 from gosgd.gossip.communication.transports.base import SlotLostError, Transport
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
-from gosgd.gossip.communication.transports.gpu_memory import GpuSlots, free_deferred_memory
+from gosgd.gossip.communication.transports.gpu_memory import GpuSlots
 from gosgd.gossip.communication.transports.slot_storage import HostSlots, SlotStorage, map_tensor
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.utils import byte_sizes
@@ -54,7 +54,7 @@ class SharedMemory(JobMembers, Transport):
         self.reaches_all = self._partition_ids is None
         self.me = self._claim_rank(rank, generation)
         self._host_slots = HostSlots(self, self.me, spec)
-        self._gpu = GpuSlots(self, self.me, spec, ipc) if ipc is not None else None
+        self._gpu = None if ipc is None else GpuSlots(self, self.me, spec, ipc, self._stop_reading_gpu)
         self._allocator_thread: threading.Thread | None = None
         self._allocation_lock = threading.Lock()  # both the training thread and the network thread allocate buffers
         self._full_storages: set[SlotStorage] = set()
@@ -63,13 +63,16 @@ class SharedMemory(JobMembers, Transport):
             control_words = map_uint64_array(self.file(self.me, "words"), self._word_count, create=True)
             self.words: ControlBlock = control_words
             self._words[self.me] = control_words
-            self.status.set_reads_gpu(self._gpu is not None and self._gpu.verify())
+            self.status.set_reads_gpu(self._gpu is not None and self._gpu.start())
             if not self.status.reads_gpu:
                 self.reserve()
         except ValueError:
             self.close()
             raise
         self.status.become_starting(ModelIdentity(spec.dimension, spec.fingerprint))
+
+    def _stop_reading_gpu(self) -> None:
+        self.status.set_reads_gpu(False)
 
     @property
     def in_gpu_memory(self) -> bool:
@@ -84,6 +87,8 @@ class SharedMemory(JobMembers, Transport):
             self._gpu.spare_numel = elements
 
     def reserve(self) -> None:
+        if self._gpu is not None:
+            self._gpu.receive_offers()
         if not (self._storage.count or self.postpones_slots):
             self._allocate_first_slots()
 
@@ -98,7 +103,8 @@ class SharedMemory(JobMembers, Transport):
             gpu.reserve(self.spec.slots)
 
     def _reads_gpu(self, receiver: WorkerId) -> bool:
-        return self.status_of(receiver).reads_gpu
+        """Return whether neither worker has failed to read GPU memory. Often, only one of them has tried."""
+        return self.status.reads_gpu and self.status_of(receiver).reads_gpu
 
     def _live_workers(self) -> list[WorkerId]:
         return [self.me, *(worker_id for worker_id in self.members() if not self.dead(worker_id))]
@@ -152,13 +158,13 @@ class SharedMemory(JobMembers, Transport):
 
     def map_slots(self, member: WorkerId) -> None:
         if self._gpu is not None:
-            self._gpu.map_all(member)
+            self._gpu.receive_offers()
 
     def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
-        """Encode a message's location, or return None while host buffers for this receiver are being allocated."""
+        """Encode a message's location, or return None while this receiver cannot reach a buffer."""
         word = self.spec.encode(slot, exact)
         if self._gpu is not None and slot < self._gpu.count and self._reads_gpu(receiver):
-            return word | ON_GPU
+            return word | ON_GPU if self._gpu.offer(receiver, slot) else None
         if slot < self._host_slots.count:
             return word
         self._add_slots(self._host_slots, self.slots(), f"worker {receiver.rank} cannot read GPU memory")
@@ -168,7 +174,7 @@ class SharedMemory(JobMembers, Transport):
         """Return a worker's message buffer, shape [block_size]. `word` encodes the buffer's index, dtype and device.
 
         Raises:
-            SlotLostError: the sender exited before its GPU memory was mapped.
+            SlotLostError: this worker cannot read the sender's GPU memory.
         """
         index = word & SLOT_INDEX_MASK
         if not word & ON_GPU:
@@ -263,4 +269,3 @@ class SharedMemory(JobMembers, Transport):
             self._gpu.close()
         super().close()
         unlock(self.file(self.me, "lock"))
-        free_deferred_memory()

@@ -3,7 +3,7 @@
 import itertools
 from abc import ABC, abstractmethod
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,9 +21,10 @@ def map_tensor(path: Path, elements: int, dtype: torch.dtype, create: bool = Fal
 
 
 class SlotStorage(ABC):
-    """Message buffers in either host or GPU memory. This worker owns `count` slots, each holding one message."""
+    """Message buffers in either host or GPU memory. This worker owns `count` slots, each holding one message.
 
-    suffix: ClassVar[str]
+    A buffer's memory stays valid as long as any process has a tensor of it.
+    """
 
     def __init__(self, members: JobMembers, me: WorkerId, spec: VectorSpec) -> None:
         self._members, self._worker_id, self._spec = members, me, spec
@@ -38,12 +39,13 @@ class SlotStorage(ABC):
             OSError, UserError: there is not enough memory.
         """
 
+    def _append(self, slot: Tensor) -> None:
+        self._slots[self._worker_id, self.count] = slot
+        self.count += 1
+
+    @abstractmethod
     def open(self, member: WorkerId, index: int) -> Tensor:
-        """Return a worker's message buffer, mapping it on first use. Raises `OSError` if it no longer exists."""
-        key = (member, index)
-        if key not in self._slots:
-            self._slots[key] = self._map(self._file(member, index))
-        return self._slots[key]
+        """Return a worker's message buffer, mapping it on first use. Raises `OSError` if that is impossible."""
 
     def own(self) -> list[Tensor]:
         """Return the message buffers that this worker has allocated."""
@@ -51,43 +53,33 @@ class SlotStorage(ABC):
 
     def discard(self, worker_id: WorkerId) -> None:
         """Delete an exited worker's message buffers. This is idempotent."""
-        # Listing the directory is slow, so probe files 0, 1, ... until one is missing. Delete the highest index first,
-        # so that this search still finds the remaining files after a crash.
-        files = (self._file(worker_id, index) for index in itertools.count())
-        for path in reversed([*itertools.takewhile(Path.exists, files)]):
-            path.unlink(missing_ok=True)
         for key in [key for key in [*self._slots] if key[0] == worker_id]:  # copy: another thread may add a slot
-            self._unmap(self._slots.pop(key))
+            del self._slots[key]
 
     def close(self) -> None:
-        """Unmap the peers' message buffers."""
-        for (worker_id, _), slot in self._slots.items():
-            if worker_id != self._worker_id:
-                self._unmap(slot)
         self._slots.clear()
-
-    def _file(self, worker_id: WorkerId, index: int) -> Path:
-        return self._members.file(worker_id, f"{self.suffix}-{index}")
-
-    @abstractmethod
-    def _map(self, path: Path) -> Tensor:
-        """Map another worker's message buffer into this process."""
-
-    def _unmap(self, slot: Tensor) -> None:  # noqa: B027 (host memory is released with its tensor)
-        """Unmap another worker's message buffer. A no-op by default."""
 
 
 class HostSlots(SlotStorage):
     """Message buffers in shared host memory."""
 
-    suffix = "slot"
-
     def add(self) -> None:
         path = self._file(self._worker_id, self.count)
-        self._slots[self._worker_id, self.count] = map_tensor(
-            path, self._spec.slot_size, self._spec.slot_dtype, create=True
-        )
-        self.count += 1
+        self._append(map_tensor(path, self._spec.slot_size, self._spec.slot_dtype, create=True))
 
-    def _map(self, path: Path) -> Tensor:
-        return map_tensor(path, self._spec.slot_size, self._spec.slot_dtype)
+    def open(self, member: WorkerId, index: int) -> Tensor:
+        key = (member, index)
+        if key not in self._slots:
+            self._slots[key] = map_tensor(self._file(member, index), self._spec.slot_size, self._spec.slot_dtype)
+        return self._slots[key]
+
+    def discard(self, worker_id: WorkerId) -> None:
+        # Listing the directory is slow, so probe files 0, 1, ... until one is missing. Delete the highest index first,
+        # so that this search still finds the remaining files after a crash.
+        files = (self._file(worker_id, index) for index in itertools.count())
+        for path in reversed([*itertools.takewhile(Path.exists, files)]):
+            path.unlink(missing_ok=True)
+        super().discard(worker_id)
+
+    def _file(self, worker_id: WorkerId, index: int) -> Path:
+        return self._members.file(worker_id, f"slot-{index}")

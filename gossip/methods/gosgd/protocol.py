@@ -358,17 +358,7 @@ class MessageQueue(Peers[Peer]):
             self._validate_header(header)
             slot = self.transport.slot(peer.member, header.slot_descriptor)
         except SlotLostError as error:
-            if not self.transport.dead(peer.member):
-                # The buffer is unreadable. Retry once the sender has exited, to recover the message's push-sum weight.
-                peer.slot_lost = True
-                peer.seen[block] = 0
-                self._exclude_peer(peer, error)
-                return None
-            _log.warning(
-                "worker %d: died before its last message was read, so the weights in that message are lost: %s",
-                peer.member.rank,
-                error,
-            )
+            _log.warning("worker %d: takes the mass of a message without its weights: %s", me.rank, error)
         except (OSError, ValueError, LookupError) as error:
             if limit_reached(error):
                 raise
@@ -440,8 +430,6 @@ class MessageQueue(Peers[Peer]):
 
     def _remove_peer(self, peer: Peer) -> Iterator[Message]:
         transport = self.transport
-        if peer.slot_lost:
-            peer.valid = True
         for block in range(transport.blocks):
             if (message := self._open(peer, block)) is not None:
                 yield message

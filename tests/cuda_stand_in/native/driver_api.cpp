@@ -1,6 +1,7 @@
-// The functions of the CUDA driver that gosgd calls through ctypes. Memory for IPC is a file in memory.
+// The functions of the CUDA driver that gosgd calls through ctypes. A shareable allocation is a file in memory.
 #include <fcntl.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include <map>
@@ -24,50 +25,28 @@ enum Result {
   kNotSupported = 801,
 };
 
-struct SharedMemory {
-  int owner;  // its process
-  int file;
+// This follows the allocation in its file, which like CUDA's memory lives until its last descriptor and mapping end.
+struct Trailer {
   int gpu;
-  size_t bytes;
 };
 
-union IpcHandle {
-  SharedMemory memory;
-  char reserved[64];
+struct Allocation {
+  int file;
+  size_t bytes;
+  int charged_device;  // -1 if it was imported
 };
 
 namespace {
 
-constexpr unsigned kLazyPeerAccess = 1;
+constexpr int kFileDescriptor = 1;
+constexpr size_t kGranularity = 1 << 21;
 constexpr unsigned kPortable = 1;
 
 std::mutex mutex;
-auto& mappings = *new std::map<void*, SharedMemory>;
+auto& mappings = *new std::map<void*, int>;  // the GPU that holds the memory at an address
 thread_local std::vector<int> context_stack;  // a context is the number of its device plus one
 
 int device_of_context() { return context_stack.back() - 1; }
-
-Result map_memory(void** address, const SharedMemory& memory) {
-  *address = mmap(nullptr, memory.bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_NORESERVE, memory.file, 0);
-  if (*address == MAP_FAILED) return kInvalidValue;
-  add_foreign_memory(*address, device_of_context());
-  std::lock_guard lock(mutex);
-  mappings[*address] = memory;
-  return kSuccess;
-}
-
-Result unmap_memory(void* address, bool is_own) {
-  if (context_stack.empty()) return kInvalidContext;
-  std::unique_lock lock(mutex);
-  if (!mappings.contains(address) || (mappings[address].owner == getpid()) != is_own) return kInvalidValue;
-  const SharedMemory memory = mappings.extract(address).mapped();
-  lock.unlock();
-  if (is_own) return_outside_memory(device_of_address(address), memory.bytes);
-  remove_foreign_memory(address);
-  close(memory.file);
-  munmap(address, memory.bytes);
-  return kSuccess;
-}
 
 }  // namespace
 
@@ -131,37 +110,82 @@ Result cuCtxGetDevice(int* device) {
 
 // ---- device memory
 
-Result cuMemAlloc_v2(void** address, size_t bytes) {
-  if (context_stack.empty()) return kInvalidContext;
-  if (!take_outside_memory(device_of_context(), bytes)) return kOutOfMemory;
-  const int file = memfd_create("cuda_stand_in", MFD_CLOEXEC);
-  if (ftruncate(file, bytes)) return kOutOfMemory;
-  return map_memory(address, {getpid(), file, gpu_of(device_of_context()), bytes});
-}
-
-Result cuMemFree_v2(void* address) { return unmap_memory(address, true); }
-
-Result cuIpcGetMemHandle(IpcHandle* handle, void* address) {
-  if (context_stack.empty()) return kInvalidContext;
-  if (getenv("STANDIN_NO_IPC")) return kNotSupported;
-  std::lock_guard lock(mutex);
-  if (!mappings.contains(address)) return kInvalidValue;
-  handle->memory = mappings[address];
+Result cuCtxSynchronize() {
+  if (context_stack.empty() || is_bad_fork()) return kInvalidContext;
+  synchronize(end_of_device(device_of_context()));
   return kSuccess;
 }
 
-// The mapping outlives the owner of the memory, but the handle does not.
-Result cuIpcOpenMemHandle_v2(void** address, IpcHandle handle, unsigned flags) {
-  SharedMemory memory = handle.memory;
-  if (context_stack.empty() || memory.owner == getpid()) return kInvalidContext;
-  if (flags != kLazyPeerAccess) return kInvalidValue;
-  if (getenv("STANDIN_NO_PEERS") && memory.gpu != gpu_of(device_of_context())) return kNoPeerAccess;
-  const std::string path = "/proc/" + std::to_string(memory.owner) + "/fd/" + std::to_string(memory.file);
-  memory.file = open(path.c_str(), O_RDWR | O_CLOEXEC);
-  return map_memory(address, memory);
+Result cuDeviceGetAttribute(int* value, int, int) {
+  *value = 0;
+  return kSuccess;
 }
 
-Result cuIpcCloseMemHandle(void* address) { return unmap_memory(address, false); }
+Result cuMemCreate(Allocation** handle, size_t bytes, const int* properties, unsigned long long) {
+  const int handle_types = properties[1], device = properties[3];
+  if (bytes % kGranularity) return kInvalidValue;
+  if (handle_types != kFileDescriptor) return kNotSupported;
+  if (!take_outside_memory(device, bytes)) return kOutOfMemory;
+  const int file = memfd_create("cuda_stand_in", MFD_CLOEXEC);
+  const Trailer trailer{gpu_of(device)};
+  if (pwrite(file, &trailer, sizeof trailer, bytes) < 0) return kOutOfMemory;
+  *handle = new Allocation{file, bytes, device};
+  return kSuccess;
+}
+
+Result cuMemRelease(Allocation* handle) {
+  if (handle->charged_device >= 0) return_outside_memory(handle->charged_device, handle->bytes);
+  close(handle->file);
+  delete handle;
+  return kSuccess;
+}
+
+Result cuMemExportToShareableHandle(int* descriptor, Allocation* handle, int type, unsigned long long) {
+  if (type != kFileDescriptor || getenv("STANDIN_NO_IPC")) return kNotSupported;
+  *descriptor = dup(handle->file);
+  return kSuccess;
+}
+
+Result cuMemImportFromShareableHandle(Allocation** handle, intptr_t descriptor, int type) {
+  struct stat file;
+  if (type != kFileDescriptor || fstat(descriptor, &file)) return kInvalidValue;
+  *handle = new Allocation{fcntl(descriptor, F_DUPFD_CLOEXEC, 0), file.st_size - sizeof(Trailer), -1};
+  return kSuccess;
+}
+
+Result cuMemAddressReserve(void** address, size_t bytes, size_t, size_t, unsigned long long) {
+  *address = mmap(nullptr, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  return *address == MAP_FAILED ? kOutOfMemory : kSuccess;
+}
+
+Result cuMemAddressFree(void* address, size_t bytes) { return munmap(address, bytes) ? kInvalidValue : kSuccess; }
+
+Result cuMemMap(void* address, size_t bytes, size_t offset, Allocation* handle, unsigned long long) {
+  Trailer trailer;
+  if (offset || bytes != handle->bytes || pread(handle->file, &trailer, sizeof trailer, bytes) < 0) return kInvalidValue;
+  mmap(address, bytes, PROT_NONE, MAP_SHARED | MAP_FIXED | MAP_NORESERVE, handle->file, 0);
+  std::lock_guard lock(mutex);
+  mappings[address] = trailer.gpu;
+  add_foreign_memory(address, device_of_context());
+  return kSuccess;
+}
+
+Result cuMemSetAccess(void* address, size_t bytes, const int* access, size_t) {
+  const int device = access[1];
+  std::lock_guard lock(mutex);
+  if (!mappings.contains(address)) return kInvalidValue;
+  if (getenv("STANDIN_NO_PEERS") && mappings[address] != gpu_of(device)) return kNoPeerAccess;
+  mprotect(address, bytes, PROT_READ | PROT_WRITE);
+  return kSuccess;
+}
+
+Result cuMemUnmap(void* address, size_t bytes) {
+  std::lock_guard lock(mutex);
+  if (!mappings.erase(address)) return kInvalidValue;
+  remove_foreign_memory(address);
+  mmap(address, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED | MAP_NORESERVE, -1, 0);
+  return kSuccess;
+}
 
 // ---- host memory
 

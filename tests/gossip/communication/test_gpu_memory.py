@@ -2,11 +2,13 @@
 
 import ctypes
 import logging
+import os
+import signal
 
 import pytest
 import torch
 from support.device_members import FileIpc, OnGpu
-from support.push_sum import push_sum, receive, remove_dead
+from support.push_sum import push_sum, receive
 from support.remote_objects import in_new_process, until
 
 from gosgd.gossip.communication.membership import control_block
@@ -21,20 +23,25 @@ from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.compression.loading import Compression
 
 D = 64
+TRANSPORTS = []
 
 
 @pytest.fixture
 def directory():
     made = ShmDirectory.create(4, 2)
     yield made
+    while TRANSPORTS:
+        if (gpu := TRANSPORTS.pop()._gpu) is not None:
+            gpu.close()
     made.remove()
 
 
 def enter(directory, rank, ipc=FileIpc, slots=2, **options):
     """Return the transport of a worker that is visible to its peers but has no message buffers yet."""
     spec = VectorSpec(D, slots=slots, **options)
-    made = SharedMemory(directory, rank, spec, ipc=ipc and ipc(directory.path))
+    made = SharedMemory(directory, rank, spec, ipc=ipc and ipc())
     made.appear()
+    TRANSPORTS.append(made)
     return made
 
 
@@ -49,12 +56,12 @@ def started(*members):
     return members
 
 
-def barred(folder):
-    return FileIpc(folder, barred=True)
+def barred():
+    return FileIpc(barred=True)
 
 
-def corrupt(folder):
-    return FileIpc(folder, corrupt=True)
+def corrupt():
+    return FileIpc(corrupt=True)
 
 
 def slot_files(directory, kind):
@@ -75,8 +82,16 @@ class Elsewhere:
         self.transport = enter(ShmDirectory.open(path), rank)
         self.transport.reserve()
 
-    def write(self, word: int, value: float) -> None:
+    def write(self, receiver: WorkerId, value: float) -> int:
+        word = self.transport.slot_word(0, False, receiver)
         self.transport.slot(self.transport.me, word).fill_(value)
+        return word
+
+    def read(self, sender: WorkerId, word: int) -> list[float]:
+        return self.transport.slot(sender, word).tolist()
+
+    def pid(self) -> int:
+        return os.getpid()
 
 
 def test_message_is_read_directly_from_sender_gpu_memory(directory):
@@ -85,22 +100,38 @@ def test_message_is_read_directly_from_sender_gpu_memory(directory):
     assert here.slot_word(1, False, there.me) & ON_GPU
     assert send(here, there, 3.0, slot=1).tolist() == [3.0] * D
     assert not slot_files(directory, "slot"), "nothing lies in host memory"
-    assert all(file.stat().st_mode & 0o077 == 0 for file in directory.path.glob("*.ipc-*")), "handles are private"
+    assert directory.path.stat().st_mode & 0o077 == 0, "the inboxes are private"
 
 
-@pytest.mark.parametrize("first", [FileIpc, barred, corrupt])
 @pytest.mark.parametrize(
-    ("second", "reason"),
+    ("broken", "reason"),
     [(barred, "no way there"), (corrupt, "the data read back differs from the data written")],
     ids=["not mapped", "wrong data"],
 )
-def test_ipc_failure_on_one_worker_makes_all_fall_back_to_host_memory(directory, caplog, first, second, reason):
-    here, there, beside = started(enter(directory, 0, first), enter(directory, 1, second), enter(directory, 2))
+def test_unreadable_peer_memory_makes_all_fall_back_to_host_memory(directory, caplog, broken, reason):
+    here, there, beside = started(*(enter(directory, rank, broken) for rank in range(3)))
     assert not any(one.in_gpu_memory for one in (here, there, beside))
-    assert not slot_files(directory, "ipc")
-    assert send(here, there, 2.0).tolist() == send(there, beside, 2.0).tolist() == [2.0] * D
+    assert send(here, there, 2.0).tolist() == send(beside, there, 2.0).tolist() == [2.0] * D
     said = [record.getMessage() for record in caplog.records]
-    assert said == [f"worker 1: cannot read the GPU memory of worker 0, messages go through host memory: {reason}"]
+    assert len(said) == 2, "the last worker has not had to try"
+    assert said[1] == f"worker 1: cannot read the GPU memory of worker 2, messages go through host memory: {reason}"
+
+
+def test_a_worker_that_joins_a_single_one_is_checked_before_it_gets_a_message(directory):
+    (here,) = started(enter(directory, 0, corrupt))
+    late = enter(directory, 1, corrupt)
+    here.map_slots(late.me)
+    until(lambda: here.slot_word(0, False, late.me) is not None)
+    assert send(here, late, 2.0).tolist() == [2.0] * D
+
+
+def test_wrong_data_is_never_merged_even_if_only_the_receiver_reads_it(directory):
+    here, there = enter(directory, 0), enter(directory, 1, corrupt)
+    here.reserve()
+    with pytest.raises(SlotLostError):
+        send(here, there, 2.0)
+    until(lambda: here.slot_word(0, False, there.me) is not None)
+    assert send(here, there, 2.0).tolist() == [2.0] * D
 
 
 def test_worker_without_gpu_ipc_makes_all_fall_back_to_host_memory(directory):
@@ -136,53 +167,55 @@ def test_late_worker_without_gpu_ipc_receives_via_new_host_buffers(directory, mo
     assert here.slot_word(0, False, there.me) & ON_GPU, "the others still read GPU memory"
 
 
-def test_peer_gpu_buffers_are_mapped_on_connect_and_later_buffers_on_first_read(directory):
+def test_a_peer_maps_the_buffers_that_it_reads_until_it_discards_their_owner(directory):
     here, there = started(enter(directory, 0), enter(directory, 1))
-    assert there._gpu._ipc.mapped == 2
     here.grow()
     here._allocator_thread.join()
-    assert send(here, there, 5.0, slot=2)[0] == 5
-    assert there._gpu._ipc.mapped == 3
+    assert [send(here, there, 5.0, slot)[0].item() for slot in (2, 0, 2)] == [5] * 3
+    assert there._gpu._ipc.mapped == 2
+    here.slot_word(1, False, there.me)
     there.discard(here.me)
     assert there._gpu._ipc.mapped == 0
-    assert not list(directory.path.glob("0-0.ipc-*"))
+    assert not list(directory.path.glob("0-0.inbox"))
 
 
-def test_dead_worker_buffer_is_readable_only_if_already_mapped(directory):
+def test_a_message_stays_readable_if_its_sender_dies_before_the_buffer_is_mapped(directory):
     here = enter(directory, 0)
     there = in_new_process(Elsewhere, str(directory.path), 1)
     there.answer()
-    started(here)
-    here.map_slots(WorkerId(1, 0))
-    word = here.slot_word(0, False, WorkerId(1, 0))
-    there.ask("write", word, 4.0)
+    word = there.ask("write", here.me, 4.0)
     there.kill()
     assert here.slot(WorkerId(1, 0), word).tolist() == [4.0] * D
-    later = enter(directory, 2)
-    with pytest.raises(SlotLostError):
-        later.slot(WorkerId(1, 0), word)
-    started(later)
-    assert later.in_gpu_memory, "a dead worker need not be read"
+
+
+def test_a_frozen_peer_delays_neither_its_sender_nor_its_receiver(directory):
+    (here,) = started(enter(directory, 0))
+    there = in_new_process(Elsewhere, str(directory.path), 1)
+    there.answer()
+    theirs, pid = there.ask("write", here.me, 4.0), there.ask("pid")
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        assert here.slot(WorkerId(1, 0), theirs).tolist() == [4.0] * D
+        word = here.slot_word(1, False, WorkerId(1, 0))
+        here.slot(here.me, word).fill_(5.0)
+        os.kill(pid, signal.SIGCONT)
+        assert there.ask("read", here.me, word) == [5.0] * D
+    finally:
+        there.kill()
 
 
 @pytest.mark.gpu
-@pytest.mark.parametrize("first", ["memory", "all"])
-def test_joining_worker_recovers_push_sum_mass_of_unreadable_message_from_dead_sender(first):
-    """Without the recovery, the mass of the message would stay in flight forever."""
+def test_joining_worker_gets_the_weights_of_a_sender_that_died_before_they_met():
     job = OnGpu(1, capacity=2)
     try:
         (here,), late = job.found(), job.join(1)
         here.ask("discover")
         assert here.ask("push", 1)
-        if first == "memory":  # an exiting process releases its GPU memory before its liveness lock
-            for handle in job.directory.path.glob("0-0.ipc-*"):
-                handle.unlink()
-            late.ask("discover")
-            assert late.ask("poll") == 0
         job.kill(0)
         late.ask("discover")
         until(lambda: late.ask("remove_dead") or late.ask("mass"))
-        assert (late.ask("mass"), late.ask("state")) == (TOTAL_MASS // 2, State.JOINING), "it has no weights yet"
+        assert (late.ask("mass"), late.ask("read_messages")) == (TOTAL_MASS // 2, [(0, 1)])
+        assert late.ask("torn_messages") == 0
         ledger = job.ledger()
         assert (ledger.balanced, ledger.in_flight) == (True, 0)
     finally:
@@ -203,7 +236,7 @@ class Small(FileIpc):
 
     def make(self, elements, dtype):
         if elements == D and self.made > self.room:
-            raise DriverError(2, "cuMemAlloc_v2: CUDA_ERROR_OUT_OF_MEMORY")
+            raise DriverError(2, "cuMemCreate: CUDA_ERROR_OUT_OF_MEMORY")
         return super().make(elements, dtype)
 
 
@@ -226,13 +259,15 @@ def test_gpu_oom_stops_buffer_pool_growth_and_warns_once(directory, caplog):
     assert caplog.text.count("another message buffer, so messages are skipped") == 1
 
 
-def test_gpu_memory_is_freed_when_the_last_worker_has_left(directory):
-    """Without this, each new exchange in a process would leak four vectors. No process may still map freed memory."""
+def test_a_worker_that_leaves_releases_its_gpu_memory_and_its_last_message_stays_readable(directory):
     here, there = started(enter(directory, 0), enter(directory, 1))
+    word = here.slot_word(0, False, there.me)
+    here.slot(here.me, word).fill_(3.0)
     here.close()
-    assert here._gpu._ipc.made == 3, "the other worker may still read a message there"
+    assert here._gpu._ipc.made == 0
+    assert there.slot(here.me, word).tolist() == [3.0] * D
     there.close()
-    assert here._gpu._ipc.made == there._gpu._ipc.made == there._gpu._ipc.mapped == 0
+    assert there._gpu._ipc.made == there._gpu._ipc.mapped == 0
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
@@ -259,46 +294,6 @@ def test_missing_cuda_driver_disables_ipc_and_warns(monkeypatch, caplog):
     assert get_cuda_ipc(torch.zeros(1)) is None
 
 
-class GpuOwner:
-    """Allocates a vector on the GPU and maps that of another process."""
-
-    def __init__(self) -> None:
-        self.ipc = CudaIpc(torch.device("cuda", 0))
-
-    def make(self, value: float) -> bytes:
-        self.vector, handle = self.ipc.make(D, torch.float32)
-        self.vector.fill_(value)
-        torch.cuda.synchronize()
-        return handle
-
-    def map(self, handle: bytes) -> float:
-        self.mapped = self.ipc.map(handle, D, torch.float32)
-        return float(self.mapped.sum())
-
-    def look(self) -> float:
-        other = torch.zeros(1 << 24, device="cuda")  # would overwrite the mapped memory if it had been freed
-        other.fill_(9.0)
-        return float(self.mapped.sum())
-
-    def release(self) -> None:
-        self.ipc.unmap(self.mapped)
-
-
-@pytest.mark.gpu
-def test_mapped_gpu_memory_stays_readable_after_owner_is_killed():
-    here, there = in_new_process(GpuOwner), in_new_process(GpuOwner)
-    here.answer(), there.answer()
-    handle = there.ask("make", 2.0)
-    assert here.ask("map", handle) == 2.0 * D
-    there.kill()
-    for _ in range(3):
-        assert here.ask("look") == 2.0 * D
-    here.ask("release")
-    with pytest.raises(Exception, match="DriverError"):
-        here.ask("map", handle)
-    here.kill()
-
-
 def test_received_message_chunk_is_merged_once_when_other_chunk_is_lost(directory, monkeypatch):
     here, there = (enter(directory, rank, ipc=None, slots=4, blocks=2) for rank in range(2))
     started(here, there)
@@ -314,20 +309,17 @@ def test_received_message_chunk_is_merged_once_when_other_chunk_is_lost(director
     assert sender.push(peer, TOTAL_MASS // 8, 1, block=1)
 
     def lost(member, word):
-        raise SlotLostError("its owner has ended")
+        raise SlotLostError("no way there")
 
     monkeypatch.setattr(there, "slot", lost)
-    assert receive(receiver) == 0
-    here.words[control_block.STATE] = State.GONE
-    here.close()
-    monkeypatch.setattr(there, "dead", lambda member: member == here.me)
-    assert remove_dead(receiver) == [here.me]
+    receive(receiver)
     assert [message_id.block for message_id in merged] == [0]
     assert receiver.masses == [TOTAL_MASS // 4 + TOTAL_MASS // 8] * 2
+    here.close()
     there.close()
 
 
-def test_postponed_buffers_are_on_the_gpu_and_a_peer_maps_them_all_with_the_first_message(directory):
+def test_postponed_buffers_are_on_the_gpu(directory):
     here, there = enter(directory, 0, slots=4), enter(directory, 1)
     here.postpones_slots = True
     started(here, there)
@@ -335,5 +327,4 @@ def test_postponed_buffers_are_on_the_gpu_and_a_peer_maps_them_all_with_the_firs
     assert here._allocator_thread is None
     here.grow()
     assert here.in_gpu_memory and here.slots() == 4
-    there.slot(here.me, here.slot_word(0, False, there.me))
-    assert there._gpu._ipc.mapped == 4, "a handle is useless once its owner has died"
+    assert send(here, there, 2.0, slot=3).tolist() == [2.0] * D

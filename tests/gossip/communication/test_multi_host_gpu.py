@@ -28,7 +28,7 @@ def hosts(monkeypatch):
 
 
 def ipc(directory):
-    return FileIpc(directory.path)
+    return FileIpc()
 
 
 def in_host_memory(member):
@@ -91,10 +91,10 @@ def test_gpu_oom_falls_back_to_host_memory(hosts):
     class Full(FileIpc):
         def make(self, elements, dtype):
             if elements == D:
-                raise DriverError(2, "cuMemAlloc_v2: CUDA_ERROR_OUT_OF_MEMORY")
+                raise DriverError(2, "cuMemCreate: CUDA_ERROR_OUT_OF_MEMORY")
             return super().make(elements, dtype)
 
-    here, there = hosts(0, ipc=lambda directory: Full(directory.path)), hosts(1, ipc=ipc)
+    here, there = hosts(0, ipc=lambda directory: Full()), hosts(1, ipc=ipc)
     meet(here, there)
     assert carry(here, there, 2.0)[0].tolist() == [2.0] * D
     assert not here.in_gpu_memory and not there.in_gpu_memory

@@ -209,7 +209,7 @@ def test_dead_sender_buffers_are_freed_only_after_its_messages_are_read(cluster)
     assert here.ask("push", 1)
     job.kill(0)
     assert other.ask("remove_dead") == [WorkerId(0, 0)]
-    assert job.slots_of(WorkerId(0, 0)) == 4, "one slot contains an unread message"
+    assert job.slots_of(WorkerId(0, 0)) == (1 if job.kind == "cuda_ipc" else 4), "one slot contains an unread message"
     assert there.ask("remove_dead") == [WorkerId(0, 0)]
     assert there.ask("read_messages") == [(0, 1)]
     assert job.slots_of(WorkerId(0, 0)) == 0
@@ -274,8 +274,8 @@ def test_push_sum_mass_is_recovered_from_sender_that_died_before_being_discovere
     job.kill(1)
     last = job.join(1)
     deliver_all([here, other, last])
-    # GPU memory is freed when the sender exits, so the mass is recovered as usual, but the weights are lost.
-    assert here.ask("read_messages") == ([(1, 1)] if job.kind in ("in_process", "shared_memory") else [])
+    # Another host cannot read the memory of a dead sender, so the mass is recovered, but the weights are lost.
+    assert here.ask("read_messages") == ([(1, 1)] if job.kind in ("in_process", "shared_memory", "cuda_ipc") else [])
     ledger = job.ledger()
     assert ledger.balanced
     assert ledger.in_flight == 0

@@ -131,7 +131,7 @@ class MultiHost(SharedMemory):
         spec = self.spec
         if self._network_gpu is not None and self.status.reads_gpu:
             try:
-                buffers = [self._network_gpu.allocate(spec.block_size, spec.dtype)[0] for _ in range(count)]
+                buffers = [self._network_gpu.allocate() for _ in range(count)]
                 agent.register(*buffers)
                 return buffers
             except (DriverError, LinkError) as error:
