@@ -32,7 +32,7 @@ from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
 from gosgd.gossip.runtime.consensus.consensus_reader import ConsensusReader
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.hooks import BeforeTrainingPass, after_each_step, reject_capture
+from gosgd.gossip.runtime.lifecycle.hooks import BeforeTrainingPass, after_each_eager_step, after_each_step
 from gosgd.gossip.runtime.lifecycle.listener import StoppedByPeer, create_listener
 from gosgd.gossip.runtime.lifecycle.skipped_steps import SkippedStepWarning
 from gosgd.gossip.runtime.lifecycle.startup import check_models
@@ -507,7 +507,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def step_after(self, optimizer: Optimizer) -> None:
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
         self.warn_of_skipped_steps(optimizer)
-        self._hooks += [reject_capture(optimizer), *after_each_step(optimizer, self.step)]
+        self._hooks += after_each_eager_step(optimizer, self.step)
 
     def warn_of_skipped_steps(self, optimizer: Optimizer) -> None:
         """Warn if `GradScaler` skips a step on this worker, while synchronous peers may take it."""

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.replication import Replication
-from gosgd.gossip.runtime.lifecycle.hooks import BeforeTrainingPass, after_each_step, reject_capture
+from gosgd.gossip.runtime.lifecycle.hooks import BeforeTrainingPass, after_each_eager_step
 from gosgd.utils.errors import UserError
 
 _GRAD_NORM_RTOL = 1e-4
@@ -49,7 +49,7 @@ class ReplicatedExchange(Replication):
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
         if self.exchange is not None:
             self.exchange.warn_of_skipped_steps(optimizer)
-        self._hooks += [reject_capture(optimizer), *after_each_step(optimizer, self.step)]
+        self._hooks += after_each_eager_step(optimizer, self.step)
 
     def defer_start(self) -> None:
         """Disable the automatic call to `start` in the first forward pass."""

@@ -235,6 +235,7 @@ class Replication:
         else:
             message = value, flat.take_changes(), exchange.lr_factor, exchange.recoveries
         value, changed_ranges, self._lr_factor, recoveries = self._broadcast(message)
+        self._lr_scaling.prepare_replay(self._lr_factor)
         for start, stop in changed_ranges:
             dist.broadcast(flat.vector[start:stop], group=self._group, group_src=0)
             if exchange is None:

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from gosgd.gossip.weights.captured_scaling import CapturedScaling
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook, run_eagerly
 
@@ -65,6 +66,7 @@ class LearningRateScaling:
         self._scaled_groups: list[_ScaledGroup] = []
         self._hooks: list[RemovableHandle] = []
         self._discovery_hook: RemovableHandle | None = None
+        self._captured = CapturedScaling(flat) if flat is not None and flat.vector.is_cuda else None
         self._in_step = False
         self._disabled = False
         self.optimizers: WeakSet[Optimizer] = WeakSet()
@@ -81,6 +83,15 @@ class LearningRateScaling:
             self.optimizers.add(optimizer)
             self._hooks.append(register_eager_pre_hook(optimizer, self._before_step))
             self._hooks.append(register_eager_post_hook(optimizer, self.end_step))
+            if self._captured is not None:
+                self._hooks += self._captured.attach(optimizer)
+
+    def prepare_replay(self, factor: float) -> None:
+        """Set the factor of the next step, in case a CUDA graph replays it and thus calls no hook."""
+        if self._captured is not None:
+            self._captured.set_factor(factor)
+            if self._captured.is_captured:
+                self.applied = factor
 
     def search(self, parameters: Iterable[Tensor]) -> None:
         """Automatically attach to any optimizer that updates these parameters, until `end_search` is called."""

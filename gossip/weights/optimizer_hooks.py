@@ -7,6 +7,8 @@ import torch
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from gosgd.utils.errors import UserError
+
 
 def is_capturing() -> bool:
     """Return whether kernels are being recorded in a CUDA graph instead of being run."""
@@ -34,3 +36,13 @@ def register_eager_pre_hook(optimizer: Optimizer, hook: Callable[..., Any]) -> R
 
 def register_eager_post_hook(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
     return optimizer.register_step_post_hook(outside_graphs(hook))
+
+
+def reject_capture(optimizer: Optimizer, reason_and_fix: str) -> RemovableHandle:
+    """Raise `UserError` if a CUDA graph captures a step, for a hook without which its replays would be wrong."""
+
+    def pre_hook(*_: Any) -> None:
+        if is_capturing():
+            raise UserError(f"got optimizer.step() inside a CUDA graph, expected it outside, because {reason_and_fix}")
+
+    return optimizer.register_step_pre_hook(run_eagerly(pre_hook))

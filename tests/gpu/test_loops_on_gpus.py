@@ -12,6 +12,8 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 import gosgd
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.utils.errors import UserError
 
 pytestmark = pytest.mark.gpu
@@ -84,3 +86,22 @@ def test_attach_rejects_a_captured_step_because_its_replays_would_exchange_nothi
         update(model, optimizer, [tensor.float().cuda() for tensor in regression(4).tensors])
         with torch.cuda.graph(torch.cuda.CUDAGraph()), pytest.raises(UserError, match="after each replay"):
             optimizer.step()
+
+
+@pytest.mark.gpu(only="real")
+def test_each_replay_of_a_step_gets_its_own_learning_rate_factor():
+    model, local = nn.Linear(3, 1, bias=False).cuda(), nn.Parameter(torch.zeros(2, device="cuda"))
+    scaling, optimizer = (
+        LearningRateScaling(lambda: 1.0, FlatParameters(model)),
+        torch.optim.SGD([model.weight, local], 0.5),
+    )
+    scaling.attach(optimizer)
+    model.weight.grad, local.grad = torch.ones_like(model.weight), torch.ones_like(local)
+    initial, graph = model.weight.detach().clone(), torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph):
+        optimizer.step()
+    for factor in 1.0, 1.5, 0.25:
+        scaling.prepare_replay(factor)
+        graph.replay()
+    torch.testing.assert_close(model.weight.detach(), initial - 0.5 * 2.75)
+    assert local.tolist() == [-1.5] * 2

@@ -122,6 +122,7 @@ class GoSGD(VectorGossip):
         if self._rule is not None:
             self._rule.runner.end_step(self.steps)
         super().step()
+        self._lr_scaling.prepare_replay(self.lr_factor)
         self._warn_if_lr_unscaled()
 
     def _warn_if_lr_unscaled(self) -> None:

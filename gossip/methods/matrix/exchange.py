@@ -145,6 +145,7 @@ class MatrixExchange(Overlapping):
             )
             for mixing_op in filter(None, applied_ops):
                 self._masses.advance(mixing_op)
+        self._lr_scaling.prepare_replay(1 / self._local_mass)
         self._set_published_mass()
         if self.job.workers > 1:
             self._compare_schedules()
@@ -234,6 +235,7 @@ class MatrixExchange(Overlapping):
         self.count_step()
         self._check_lr_factor()
         self._exchange_due_block()
+        self._lr_scaling.prepare_replay(1 / self._local_mass)
 
     def _plan_transfer(self, lead: int) -> PendingTransfer | None:
         last_step = self.steps - 1 + lead

@@ -6,7 +6,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from gosgd.gossip.weights.learning_rate_scaling import StepArguments, find_closure
-from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook
+from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook, reject_capture
 
 _HANDLES_SCALING = "_step_supports_amp_scaling"
 
@@ -26,6 +26,10 @@ class UpdateHook:
         self._handles = [
             register_eager_pre_hook(optimizer, self._before_step),
             register_eager_post_hook(optimizer, self._after_step),
+            reject_capture(
+                optimizer,
+                "the update rule changes the gradient in its hook; capture only the forward and backward pass",
+            ),
         ]
         self.take_over_scaling()
 

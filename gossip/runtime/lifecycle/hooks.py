@@ -10,12 +10,10 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.gossip.weights.optimizer_hooks import (
-    is_capturing,
     register_eager_post_hook,
     register_eager_pre_hook,
-    run_eagerly,
+    reject_capture,
 )
-from gosgd.utils.errors import UserError
 
 
 class BeforeTrainingPass:
@@ -53,14 +51,8 @@ def after_each_step(optimizer: Optimizer, callback: Callable[[], None]) -> list[
     return [register_eager_pre_hook(optimizer, pre_hook), register_eager_post_hook(optimizer, post_hook)]
 
 
-def reject_capture(optimizer: Optimizer) -> RemovableHandle:
-    """Raise `UserError` if a CUDA graph captures a step, because its replays would not call `after_each_step`."""
-
-    def pre_hook(*_: Any) -> None:
-        if is_capturing():
-            raise UserError(
-                "got optimizer.step() inside a CUDA graph, expected it outside, because gosgd.attach exchanges weights"
-                " in its hook; use gosgd.build instead, and call exchange.step() after each replay"
-            )
-
-    return optimizer.register_step_pre_hook(run_eagerly(pre_hook))
+def after_each_eager_step(optimizer: Optimizer, callback: Callable[[], None]) -> list[RemovableHandle]:
+    """Like `after_each_step`, but reject a capture of the step, whose replays would not call `callback`."""
+    reason = "gosgd.attach exchanges weights in its hook"
+    fix = "use gosgd.build instead, and call exchange.step() after each replay"
+    return [reject_capture(optimizer, f"{reason}; {fix}"), *after_each_step(optimizer, callback)]
