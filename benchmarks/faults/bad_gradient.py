@@ -84,12 +84,11 @@ def accuracies(seeds: int, steps: int) -> list[dict[str, Any]]:
     return rows
 
 
-def cost(name: str, batch: int | None, steps: int, compiled: bool) -> dict[str, Any]:
+def cost(name: str, batch: int | None, steps: int) -> dict[str, Any]:
     """Measure the checks between the training steps of a network, so that the caches are as in training.
 
     Args:
         batch: None for no training steps, but an assumed duration of `ASSUMED_STEP_S`.
-        compiled: whether to measure a long job too, which has compiled the copy of large blocks.
     """
     network = NETWORKS[name]
     model = network.build()
@@ -97,9 +96,8 @@ def cost(name: str, batch: int | None, steps: int, compiled: bool) -> dict[str, 
     watch = DivergenceMonitor(flat, Shard())
     train = (lambda: None) if batch is None else Loop(model, network.shape, seed=0, batch=batch).step
     messages = Messages(flat, "float32")
-    writes = {"unchecked": messages.write, "at first": messages.write_and_measure}
-    if compiled:
-        writes["later"] = Messages(flat, "float32", compiled=True).write_and_measure
+    copy = partial(torch.zeros_like(flat.vector).copy_, flat.vector)
+    writes: dict[str, Callable[[], object]] = {"unchecked": copy, "checked": messages.write}
     for operation in (train, *writes.values(), partial(watch.after_step, 1)):
         operation()
     step_s = []
@@ -110,16 +108,18 @@ def cost(name: str, batch: int | None, steps: int, compiled: bool) -> dict[str, 
         watch_s.append(_seconds(partial(watch.after_step, step)))
         write_s[kind].append(_seconds(writes[kind]))
     one_step_s = ASSUMED_STEP_S if batch is None else statistics.median(step_s)
-    unchecked_s = statistics.median(write_s.pop("unchecked"))
+    unchecked_s = statistics.median(write_s["unchecked"])
 
-    def percent(kind: str, rho: float) -> float:
-        return 100 * (statistics.fmean(watch_s) + rho * (statistics.median(write_s[kind]) - unchecked_s)) / one_step_s
+    def percent(rho: float) -> float:
+        return (
+            100 * (statistics.fmean(watch_s) + rho * (statistics.median(write_s["checked"]) - unchecked_s)) / one_step_s
+        )
 
     return {
         "network": network.described,
         "batch": batch,
         "step_ms": 1e3 * one_step_s,
-        "percent": {f"{kind}, rho={rho}": percent(kind, rho) for kind in write_s for rho in (RHO, 1.0)},
+        "percent": {f"rho={rho}": percent(rho) for rho in (RHO, 1.0)},
     }
 
 
@@ -173,9 +173,7 @@ def main(arguments: list[str] | None = None) -> None:
     cases = [*((name, given.batch) for name in given.networks.split(",")), (given.large, None)]
     results = {
         "runs": accuracies(given.seeds, given.steps),
-        "costs": [
-            cost(name, batch, given.rounds * NORM_CHECK_INTERVAL, compiled=not given.quick) for name, batch in cases
-        ],
+        "costs": [cost(name, batch, given.rounds * NORM_CHECK_INTERVAL) for name, batch in cases],
     }
     show(results)
     report.finish(given, found, results)

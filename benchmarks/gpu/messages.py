@@ -41,7 +41,8 @@ def gossip(name: str, setup: Setup) -> Variants:
 
 def sign(setup: Setup) -> Variants:
     """Only synchronous methods use this compressor, so it runs without GoSGD's checks."""
-    weights, compressor = _weights(setup), Compression("sign").create()
+    weights = _weights(setup)
+    compressor = Compression("sign").create(weights)
     message, total = compressor.encode(weights), torch.zeros_like(weights)
 
     def write_and_merge() -> None:

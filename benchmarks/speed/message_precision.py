@@ -1,10 +1,8 @@
 """Time to write and to merge a message in each format, beside a plain copy of the weights.
 
 One thread does what a worker does, block by block. Times are processor times, so other programs change them little.
-A long job compiles its kernels for `int8` and `modulo`, which are measured beside the uncompiled ones.
 """
 
-import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -29,20 +27,17 @@ class Messages:
     """A message with every block of the weights in one format, on the device of the weights.
 
     Args:
-        compiled: whether the kernels for large blocks are compiled from the start, or never.
         blocks: their number, or 0 for the default on one host.
     """
 
-    def __init__(self, flat: FlatParameters, wire_dtype: str, compiled: bool = False, blocks: int = 0) -> None:
+    def __init__(self, flat: FlatParameters, wire_dtype: str, blocks: int = 0) -> None:
         blocks = blocks or default_block_count(flat.dimension)
         buffers = flat.dimension - flat.parameter_size
         options = GoSGDConfig(compress=None if wire_dtype == "float32" else wire_dtype, blocks=blocks)
         spec = options.message_spec(flat.dimension, flat.vector.dtype, buffers, flat.parameter_starts)
         self.nbytes = spec.message_bytes()
         parts = [spec.part(block) for block in range(blocks)]
-        self._copier = WeightCopier(
-            flat, 0, parts=parts, compile_after=0 if compiled else sys.maxsize, wire_format=spec.wire_format
-        )
+        self._copier = WeightCopier(flat, 0, parts=parts, wire_format=spec.wire_format)
         self._slots: list[Tensor] = []
         for block in range(blocks):
             word = with_block(spec.encode(block, exact=False), block)
@@ -50,16 +45,12 @@ class Messages:
         self._steps = 0
 
     def write(self) -> None:
-        """Copy or round the weights into the slots."""
-        for block, slot in enumerate(self._slots):
-            self._copier.write(slot, block)
-
-    def write_and_measure(self) -> None:
-        """Write, and check the weights for a divergence, as a worker on a CPU does."""
+        """Copy or round the weights into the slots, and measure them for the divergence check."""
         if self._copier.codec is not None:
             self._copier.codec.begin_writes()
         for block, slot in enumerate(self._slots):
-            self._copier.write_and_measure(slot, block).read()
+            self._copier.write(slot, block)
+            self._copier.magnitudes[block].read()
 
     def merge(self) -> None:
         """Merge the slots into the weights."""
@@ -71,17 +62,13 @@ class Messages:
             list(self._copier.codec.finish_merges())
 
 
-def measure(network: str, blocks: int, rounds: int, compiled: bool) -> dict[str, Any]:
+def measure(network: str, blocks: int, rounds: int) -> dict[str, Any]:
     """Time all operations in turns; returns their seconds in each round, and the bytes of the messages."""
     flat = FlatParameters(NETWORKS[network].build())
-    messages = {
-        name: Messages(flat, name, False, blocks) for name in ("float32", "float16", "bfloat16", "int8", "modulo")
-    }
-    if compiled:
-        messages |= {f"{name}, compiled": Messages(flat, name, True, blocks) for name in ("int8", "modulo")}
+    messages = {name: Messages(flat, name, blocks) for name in ("float32", "float16", "bfloat16", "int8", "modulo")}
     operations: dict[str, Callable[[], object]] = {COPY: partial(torch.zeros_like(flat.vector).copy_, flat.vector)}
     # All writes come first, so that a merge finds its message in memory, like a receiver, and not in a cache.
-    operations |= {f"write {wire_dtype}": message.write_and_measure for wire_dtype, message in messages.items()}
+    operations |= {f"write {wire_dtype}": message.write for wire_dtype, message in messages.items()}
     operations |= {f"merge {wire_dtype}": message.merge for wire_dtype, message in messages.items()}
     for operation in operations.values():
         operation()
@@ -115,11 +102,10 @@ def main(arguments: list[str] | None = None) -> None:
     parser = command_line.parser("speed.message_precision", __doc__)
     parser.add_argument("--model", choices=NETWORKS, default="gpt2")
     parser.add_argument("--blocks", type=command_line.whole(0), default=0, help="0 is the default on one host")
-    parser.add_argument("--eager", action="store_true", help="leave out the compiled kernels")
     parser.add_argument("--rounds", type=command_line.COUNT, default=15)
-    given, found = command_line.begin(parser, arguments, model="200k", rounds=2, eager=True)
+    given, found = command_line.begin(parser, arguments, model="200k", rounds=2)
     torch.set_num_threads(1)
-    results = measure(given.model, given.blocks, given.rounds, compiled=not given.eager)
+    results = measure(given.model, given.blocks, given.rounds)
     show(results)
     report.finish(given, found, results)
 

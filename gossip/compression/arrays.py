@@ -1,4 +1,4 @@
-"""Lets one piece of code compute with NumPy on a CPU, and with torch on a GPU or in a compiled kernel.
+"""Lets one piece of code compute with NumPy on a CPU, and with torch on a GPU.
 
 A message needs dozens of operations on short vectors, such as one value per group of weights. Their time is almost all
 call overhead, which is several times lower in NumPy. Such code uses only what both libraries have in common.
@@ -15,10 +15,12 @@ from torch import Tensor
 Array = Any
 """A result of `as_array`, or of operations on such results."""
 
+_ROW_LENGTH, _SAMPLED_ROWS = 64, 64
+
 
 def as_array(tensor: Tensor) -> Array:
     """Return a NumPy view of the tensor if there is one, and otherwise the tensor."""
-    has_view = tensor.is_cpu and tensor.dtype != torch.bfloat16 and not torch.compiler.is_compiling()
+    has_view = tensor.is_cpu and tensor.dtype != torch.bfloat16
     return tensor.numpy() if has_view else tensor
 
 
@@ -57,3 +59,9 @@ def sum_by_index(values: Array, index: Array, count: int) -> Array:
     if isinstance(values, np.ndarray):
         return np.bincount(index, values, count).astype(values.dtype)
     return values.new_zeros(count).index_add_(0, index, values)
+
+
+def sample_rows(vector: Array) -> Array:
+    """Return a view of evenly spaced runs of 64 consecutive elements."""
+    rows = len(vector) // _ROW_LENGTH
+    return vector[: rows * _ROW_LENGTH].reshape(rows, _ROW_LENGTH)[:: max(1, rows // _SAMPLED_ROWS)]

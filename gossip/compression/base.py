@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gosgd.gossip.compression.arrays import Array
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
-from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
+from gosgd.gossip.weights.vector_copies import sum_of_squares
 
 Tensors = tuple[Tensor, ...]
 
@@ -71,16 +71,15 @@ class Placement(NamedTuple):
 
 @dataclass
 class Workspace:
-    """Holds what the compressors of a worker's blocks share: compiled kernels, scratch memory and random numbers."""
+    """Holds what the compressors of a worker's blocks share: scratch memory and random numbers."""
 
     largest_block: Tensor
     seed: int | str = 0
-    compile_after: int = COMPILE_BREAK_EVEN_NUMEL
     _objects: dict[object, object] = field(default_factory=dict)
 
-    def shared[Shared](self, factory: Callable[[Tensor, int | str, int], Shared]) -> Shared:
+    def shared[Shared](self, factory: Callable[[Tensor, int | str], Shared]) -> Shared:
         if factory not in self._objects:
-            self._objects[factory] = factory(self.largest_block, self.seed, self.compile_after)
+            self._objects[factory] = factory(self.largest_block, self.seed)
         return cast(Shared, self._objects[factory])
 
 
@@ -136,7 +135,7 @@ class InPlaceCompressor(Compressor):
     def encode_and_measure(self, vector: Tensor, message: Tensors) -> Array:
         """Fill `message`, and return the vector's approximate sum of squares, which is finite only if the vector is."""
         self.encode_into(vector, message)
-        return vector.dot(vector)
+        return sum_of_squares(vector)
 
     @abstractmethod
     def merge(

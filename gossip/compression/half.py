@@ -7,15 +7,13 @@ from torch import Tensor
 
 from gosgd.gossip.compression.base import Placement, RoundingCompressor, Tensors, TensorSpec, Workspace
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
-from gosgd.gossip.weights.vector_copies import MeasuringCopy, conversion_chunk_size, lerp_or_copy
+from gosgd.gossip.weights.vector_copies import conversion_chunk_size, copy_and_measure, lerp_or_copy
 
 _FLOAT16_MAX = torch.finfo(torch.float16).max
 
 
-class _Conversion:
-    def __init__(self, vector: Tensor, seed: int | str, compile_after: int) -> None:
-        self.scratch = vector.new_empty(conversion_chunk_size(vector))
-        self.copy_and_measure = MeasuringCopy(compile_after)
+def _scratch(vector: Tensor, seed: int | str) -> Tensor:
+    return vector.new_empty(conversion_chunk_size(vector))
 
 
 class _HalfPrecision(RoundingCompressor):
@@ -30,18 +28,18 @@ class _HalfPrecision(RoundingCompressor):
 
     def bind(self, vector: Tensor, placement: Placement, workspace: Workspace) -> None:
         super().bind(vector, placement, workspace)
-        self._conversion = workspace.shared(_Conversion)
+        self._scratch = workspace.shared(_scratch)
 
     def encode_into(self, vector: Tensor, message: Tensors) -> None:
         message[0].copy_(vector)
 
     def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
-        return self._conversion.copy_and_measure(vector, message[0])
+        return copy_and_measure(vector, message[0])
 
     def merge(
         self, message: Tensors, vector: Tensor, weight: float, distances: ConsensusErrorEstimator | None = None
     ) -> None:
-        (received,), scratch = message, self._conversion.scratch
+        (received,), scratch = message, self._scratch
         if distances is not None:
             distances.observe(vector, received)
         for chunk, rounded in zip(torch.split(vector, len(scratch)), torch.split(received, len(scratch)), strict=True):

@@ -20,7 +20,7 @@ class Int2(Compressor):
 
     def encode(self, vector: Tensor) -> Tensors:
         groups = functional.pad(vector.float(), (0, -len(vector) % GROUP_SIZE)).view(-1, GROUP_SIZE)
-        rotated = groups @ _rotation(vector.device)
+        rotated = groups @ rotation(vector.device)
         # The best step for a Gaussian is its standard deviation, which the unscaled rotation makes the group's norm.
         steps = torch.linalg.vector_norm(groups, dim=1, keepdim=True).clamp_min_(torch.finfo(torch.float32).tiny)
         levels = (rotated / steps).floor_().clamp_(-2, 1).add_(0.5)
@@ -34,12 +34,12 @@ class Int2(Compressor):
         shifts = torch.arange(0, 8, 2, dtype=torch.uint8, device=packed.device)[:, None]
         levels = ((packed[:, None] >> shifts) & 3).flatten(1).float().sub_(1.5)
         # This product is exact even in TF32, so all workers get the same bits.
-        groups = levels @ _rotation(packed.device).T
+        groups = levels @ rotation(packed.device).T
         return groups.mul_(scales).flatten()[: len(like)].to(like.dtype)
 
 
 @cache
-def _rotation(device: torch.device) -> Tensor:
+def rotation(device: torch.device) -> Tensor:
     """Return a Hadamard matrix with random signs, without which a constant group would become one outlier."""
     signs = [[1.0 - 2 * (byte & 1)] for byte in hashlib.shake_128(b"gosgd").digest(GROUP_SIZE)]
     return (torch.tensor(signs, dtype=torch.float32, device="cpu") * hadamard(GROUP_SIZE)).to(device)

@@ -5,7 +5,7 @@ No operation synchronizes the device or draws from torch's global random generat
 """
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -15,18 +15,13 @@ from torch import Tensor
 
 from gosgd.gossip.compression.base import Placement, RoundingCompressor, Tensors, TensorSpec, Workspace
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
-from gosgd.gossip.weights.vector_copies import conversion_chunk_size
-from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledKernel
+from gosgd.gossip.weights.vector_copies import conversion_chunk_size, sum_of_squares
 
 QUANT_GROUP_SIZE = 64
 """Number of weights that share one quantization scale."""
-_QUANT_MAX = 126
+QUANT_MAX = 126
 """Largest quantized magnitude. With 127, rounding error could overflow int8, and clamping would cost an extra pass."""
-_NOISE_PERIOD = 1 << 16
-_NOISE_GROUPS = 32
-"""Rounding noise repeats after this many quantization groups in the compiled kernel, to fit in the CPU's L1 cache."""
-_SMALL = 1 << 21
-"""Below this many elements, a compiled function's call overhead cancels out its speed-up."""
+NOISE_PERIOD = 1 << 16
 _SAME_WIDTH_INT = {torch.float32: torch.int32, torch.float64: torch.int64}
 
 
@@ -46,10 +41,6 @@ class Int8(RoundingCompressor):
         self._layout = _layout_of(placement)
         self._quantizer = workspace.shared(Int8Quantizer)
 
-    def start_synchronous(self, vector: Tensor) -> None:
-        if not vector.is_cpu and len(vector) > conversion_chunk_size(vector):
-            self._quantizer.quantize_at_once()
-
     def reseed(self, seed: str) -> None:
         self._quantizer.reseed(seed)
 
@@ -66,7 +57,7 @@ class Int8(RoundingCompressor):
     def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
         self.encode_into(vector, message)
         _, scales, head, tail = message
-        return self._quantizer.sum_of_squares_lower_bound(scales) + head.dot(head) + tail.dot(tail)
+        return self._quantizer.sum_of_squares_lower_bound(scales) + sum_of_squares(head) + sum_of_squares(tail)
 
     def merge(
         self, message: Tensors, vector: Tensor, weight: float, distances: ConsensusErrorEstimator | None = None
@@ -86,7 +77,7 @@ class Int8(RoundingCompressor):
         return torch.cat([head, (values * scales).flatten().to(like.dtype), tail])
 
     def squared_error(self, rows: Tensor) -> Tensor:
-        scales = rows.abs().amax(1).float() / _QUANT_MAX
+        scales = rows.abs().amax(1).float() / QUANT_MAX
         return scales.square().sum() * (QUANT_GROUP_SIZE / 6)
 
 
@@ -161,47 +152,19 @@ class Int8Layout:
         return head, groups.view(self.groups, QUANT_GROUP_SIZE), tail
 
 
-def _fused_quantize(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:
-    """Quantize `weights` into `values`, in a single pass when compiled. `noise` has shape [_NOISE_GROUPS, group size].
-
-    The scales are returned, because `torch.compile` cannot mutate views of one tensor that have different dtypes.
-    """
-    # Static sizes let the compiler unroll the inner loops and index the noise without a division.
-    assert weights.shape[1] == QUANT_GROUP_SIZE
-    assert noise.shape[0] == _NOISE_GROUPS
-    upcast = weights.to(noise.dtype)
-    # `tiny` avoids dividing an all-zero group by zero. Adding it after `amax` would compile to a separate loop.
-    scales = (upcast.abs() * (1 / _QUANT_MAX) + torch.finfo(noise.dtype).tiny).amax(1, keepdim=True)
-    tiled_noise = noise[torch.arange(weights.shape[0], device=noise.device) % _NOISE_GROUPS]
-    values.copy_((upcast / scales + tiled_noise).floor().to(torch.int32))  # casting via int32 is faster on CPUs
-    return scales
-
-
-def _fused_merge(weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
-    """Dequantize a message and merge it into `weights`, in a single pass when compiled."""
-    assert weights.shape[1] == QUANT_GROUP_SIZE
-    upcast_weights = weights.to(scales.dtype)
-    weights.copy_(upcast_weights + weight * (values * scales - upcast_weights))
-
-
 class Int8Quantizer:
-    """Group-wise int8 quantizer. Runs eagerly in chunks at first, and uses fused kernels once compiling pays off.
+    """Group-wise int8 quantizer. It works in chunks, which on a CPU stay in the cache.
 
     Args:
         vector: determines the device, the dtype and the maximum input length.
         seed: seed for stochastic rounding, which must differ between workers.
-        compile_after: number of elements to process eagerly before switching to `torch.compile`.
     """
 
-    def __init__(self, vector: Tensor, seed: int | str, compile_after: int = COMPILE_BREAK_EVEN_NUMEL) -> None:
+    def __init__(self, vector: Tensor, seed: int | str) -> None:
         self._device = vector.device
         self._dtype = torch.promote_types(vector.dtype, torch.float32)
         self._groups = max(1, conversion_chunk_size(vector) // QUANT_GROUP_SIZE)
         self._generator = random.Random(seed)
-        self._quantize: Callable[..., Tensor] = CompiledKernel(
-            _fused_quantize, self._quantize_in_chunks, _SMALL, compile_after
-        )
-        self._merge = CompiledKernel(_fused_merge, self._merge_in_chunks, _SMALL, compile_after)
 
     @cached_property
     def _scratch(self) -> Tensor:
@@ -215,33 +178,24 @@ class Int8Quantizer:
         is equally likely to get each value, and quantization stays unbiased.
         """
         generator = torch.Generator().manual_seed(self._generator.getrandbits(63))
-        permutation = torch.randperm(_NOISE_PERIOD, generator=generator, dtype=self._dtype, device="cpu")
-        num_repeats = 1 + -(-max(self._groups, _NOISE_GROUPS) * QUANT_GROUP_SIZE // _NOISE_PERIOD)
-        return permutation.add_(0.5).div_(_NOISE_PERIOD).to(self._device, non_blocking=True).repeat(num_repeats)
+        permutation = torch.randperm(NOISE_PERIOD, generator=generator, dtype=self._dtype, device="cpu")
+        num_repeats = 1 + -(-self._groups * QUANT_GROUP_SIZE // NOISE_PERIOD)
+        return permutation.add_(0.5).div_(NOISE_PERIOD).to(self._device, non_blocking=True).repeat(num_repeats)
 
     def reseed(self, seed: str) -> None:
         _ = self._noise_table  # build it from the initial seed, whichever message comes first
         self._generator.seed(seed)
 
-    def quantize_at_once(self) -> None:
-        """Take few kernel launches, at the price of temporary tensors as large as the input."""
-        self._quantize = _fused_quantize
+    def sample_noise(self, groups: int) -> Tensor:
+        return self._noise_table.as_strided(
+            (groups, QUANT_GROUP_SIZE), (QUANT_GROUP_SIZE, 1), self._generator.randrange(NOISE_PERIOD)
+        )
 
     def round(self, weights: Tensor, values: Tensor, scales: Tensor) -> None:
         """Quantize `weights` [groups, group size] into `values` of the same shape and `scales` [groups, 1].
 
         A non-finite weight makes its group's scale non-finite, so the receiver can detect the divergence.
         """
-        scales.copy_(self._quantize(weights, values, self._sample_noise(_NOISE_GROUPS)))
-
-    def _sample_noise(self, groups: int) -> Tensor:
-        return self._noise_table.as_strided(
-            (groups, QUANT_GROUP_SIZE), (QUANT_GROUP_SIZE, 1), self._generator.randrange(_NOISE_PERIOD)
-        )
-
-    def _quantize_in_chunks(self, weights: Tensor, values: Tensor, _: Tensor) -> Tensor:
-        """Eager fallback that quantizes chunk by chunk in a reusable scratch buffer."""
-        scales = weights.new_empty(len(weights), 1, dtype=self._dtype)
         int_dtype = _SAME_WIDTH_INT[self._dtype]
         smallest_scale = torch.finfo(self._dtype).tiny  # avoids dividing an all-zero group by zero
         for chunk, chunk_values, chunk_scales, scratch in self._chunks(weights, values, scales):
@@ -251,11 +205,10 @@ class Int8Quantizer:
                 scratch.copy_(chunk).abs_()
             # Non-negative floats sort like their bit patterns, and an integer max is faster.
             torch.amax(scratch.view(int_dtype), dim=1, keepdim=True, out=chunk_scales.view(int_dtype))
-            chunk_scales.div_(_QUANT_MAX).clamp_(min=smallest_scale)
+            chunk_scales.div_(QUANT_MAX).clamp_(min=smallest_scale)
             upcast = chunk if chunk.dtype == scratch.dtype else scratch.copy_(chunk)
-            torch.addcdiv(self._sample_noise(len(chunk)), upcast, chunk_scales, out=scratch)
+            torch.addcdiv(self.sample_noise(len(chunk)), upcast, chunk_scales, out=scratch)
             chunk_values.copy_(scratch.floor_())
-        return scales
 
     @staticmethod
     def sum_of_squares_lower_bound(scales: Tensor) -> Tensor:
@@ -264,13 +217,10 @@ class Int8Quantizer:
         The bound is at least 1/64 of the true sum, and is finite only if all weights are finite.
         """
         flat = scales.view(-1)
-        return torch.dot(flat, flat) * _QUANT_MAX**2
+        return torch.dot(flat, flat) * QUANT_MAX**2
 
     def merge(self, weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
         """Dequantize and merge in place: weights <- (1 - weight) * weights + weight * values * scales."""
-        self._merge(weights, values, scales, weight)
-
-    def _merge_in_chunks(self, weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
         for chunk, chunk_values, chunk_scales, scratch in self._chunks(weights, values, scales):
             dequantized = scratch.copy_(chunk_values).mul_(chunk_scales)
             if chunk.dtype == dequantized.dtype:

@@ -6,12 +6,14 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from gosgd.configs.quoted_numbers import unquote_arguments
 from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_object
 from gosgd.gossip.compression.base import Compressor, InPlaceCompressor
 from gosgd.gossip.compression.checked import CheckedCompressor, TrustedCompressor
+from gosgd.gossip.compression.fused.selection import fused_compressor
 from gosgd.gossip.compression.half import BFloat16, Float16
 from gosgd.gossip.compression.int2 import Int2
 from gosgd.gossip.compression.int4 import Int4
@@ -88,8 +90,16 @@ class Compression:
             raise UserError(f"{self.name}: {reason}") from error
         return compressor
 
-    def create(self) -> InPlaceCompressor:
-        """Return the compressor for one block."""
+    def create(self, like: Tensor | None = None) -> InPlaceCompressor:
+        """Return the compressor for one block, whose vectors have the device and dtype of `like`.
+
+        The first call for a GPU compiles the kernels. Without `like`, the compressor runs torch code on any device.
+        """
+        if like is not None and self.is_built_in:
+            instance = self._instantiate()
+            options = {"bits": instance.bits} if isinstance(instance, Modulo) else {}
+            if (fused := fused_compressor(self.name, options, like)) is not None:
+                return fused
         if self.is_built_in and isinstance(compressor := self._instantiate(), InPlaceCompressor):
             return compressor
         return (TrustedCompressor if self.is_built_in else CheckedCompressor)(self._instantiate)

@@ -17,7 +17,8 @@ own values for this group, and uses a longer period itself. No operation synchro
 
 import math
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
@@ -33,18 +34,22 @@ from gosgd.gossip.compression.arrays import (
     fill,
     join,
     namespace,
+    sample_rows,
     sum_by_index,
     sum_of_squares,
 )
 from gosgd.gossip.compression.base import InPlaceCompressor, Placement, Tensors, TensorSpec, Workspace
-from gosgd.gossip.compression.modulo_kernels import (
+from gosgd.gossip.compression.modulo_arithmetic import (
     COLUMNS,
     GROUP_SIZE,
     OUT_OF_RANGE_SPREAD,
     ROWS,
     SEEDS,
     SKETCH_SIZE,
-    Kernels,
+    Tables,
+    encode_groups,
+    merge_groups,
+    sketch_groups,
 )
 from gosgd.gossip.compression.padded_groups import group_counts, split_into_chunks
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
@@ -53,17 +58,22 @@ _RANGES = {2: 4.2, 3: 5.5, 4: 7.5}
 """The largest difference that each bit width can decode, in multiples of the expected RMS distance."""
 _TWO_BIT_STEP_SIZE = 0.6
 """With full steps, the rounding would add nearly as much distance as the mixing removes."""
-_DISTANCE_DECAY = 0.6
+DISTANCE_DECAY = 0.6
 """The expected distance rises at once, and falls by at most this factor per message."""
-_IDLE_MOVEMENT, _IDLE_MARGIN = 0.25, 1.5
+IDLE_MOVEMENT, IDLE_MARGIN = 0.25, 1.5
 """A group that moves less than this fraction of its distance gets this multiple of the movement of active groups."""
-_JUMP, _JUMP_MARGIN = 4, 1.5
+JUMP, JUMP_MARGIN = 4, 1.5
 """A group that moves more than this multiple of its distance may get this additional margin."""
-_PERIOD_SHIFT, _PERIOD_BIAS = 21, 4 * (127 - 40)
+PERIOD_SHIFT, PERIOD_BIAS = 21, 4 * (127 - 40)
 """A period is sent as one byte: a float32 from 2^-40 to 2^24, truncated to two mantissa bits."""
-_MIN_PERIOD, _MAX_PERIOD = 2.0**-40, 1.75 * 2**23
-CPU_CHUNK_GROUPS, _GPU_CHUNK_GROUPS = 1 << 11, 1 << 15
-"""Groups per kernel call. Fewer need more calls, and more need more memory, or on a CPU do not fit in the cache."""
+MIN_PERIOD, MAX_PERIOD = 2.0**-40, 1.75 * 2**23
+FAILURE_SCORE = 4
+"""A group's score rises by this when it is out of range, and otherwise falls by 1. Consecutive failures would not do,
+because a single distant weight is detected in only about half of the messages."""
+REPEATED_SCORE, STUCK_SCORE = 3 * FAILURE_SCORE, 30 * FAILURE_SCORE
+"""Above these scores, a group has failed repeatedly, and is stuck out of range."""
+CPU_CHUNK_GROUPS = 1 << 10
+"""Groups that a CPU processes at a time. Fewer need more calls, and more do not fit in the cache."""
 
 
 class Modulo(InPlaceCompressor):
@@ -90,27 +100,24 @@ class Modulo(InPlaceCompressor):
 
     def bind(self, vector: Tensor, placement: Placement, workspace: Workspace) -> None:
         super().bind(vector, placement, workspace)
-        self.kernels = workspace.shared(Kernels)
-        self.constants = self.kernels.constants(self.bits)
+        self.tables = workspace.shared(Tables)
+        self.constants = self.tables.constants(self.bits)
         byte_shifts = 8 * torch.arange(self.bits, dtype=torch.int32, device=vector.device)
         self.byte_shifts = as_array(byte_shifts.view(-1, 1, 1, 1))
-        chunk_groups = CPU_CHUNK_GROUPS if vector.is_cpu else _GPU_CHUNK_GROUPS
-        self.chunks = [*split_into_chunks(placement.tensor_sizes, GROUP_SIZE, chunk_groups)]
         counts = group_counts(placement.tensor_sizes, GROUP_SIZE)
         self.groups, self.tensors = sum(counts), len(counts)
+        chunk_groups = CPU_CHUNK_GROUPS if vector.is_cpu else self.groups
+        self.chunks = [*split_into_chunks(placement.tensor_sizes, GROUP_SIZE, chunk_groups)]
         tensor_of_group = np.arange(self.tensors, dtype=np.int32).repeat(counts)
         self.tensor_of_group = as_array(as_tensor(tensor_of_group).to(vector.device))
-        self.sketch = as_array(self.kernels.probe.new_zeros(self.groups, SKETCH_SIZE))
+        self.sketch = as_array(self.tables.probe.new_zeros(self.groups, SKETCH_SIZE))
         self.distances = as_array(vector.new_zeros(self.groups, 1, dtype=torch.float32))
         # Shorter periods would only resolve the rounding of the weights, or of the arithmetic.
-        self.resolution = max(torch.finfo(vector.dtype).eps / 8, 16 * torch.finfo(self.kernels.probe.dtype).eps)
-        self.reseed(self.kernels.generator.getrandbits(64))
+        self.resolution = max(torch.finfo(vector.dtype).eps / 8, 16 * torch.finfo(self.tables.probe.dtype).eps)
+        self.reseed(self.tables.generator.getrandbits(64))
 
     def start_synchronous(self, vector: Tensor) -> None:
         self.is_synchronous = True
-        if not vector.is_cpu:  # the vector is only a shard, and kernel launches behind a transfer stall the host
-            sizes = self._bind_on_first_use(vector).tensor_sizes
-            self.chunks = [*split_into_chunks(sizes, GROUP_SIZE, self.groups)]
         self.reset(vector)
 
     def reset(self, vector: Tensor) -> None:
@@ -119,7 +126,15 @@ class Modulo(InPlaceCompressor):
 
     def reseed(self, seed: int | str) -> None:
         self._generator = random.Random(seed)
+        self.draw_seed()
+
+    def draw_seed(self) -> None:
         self.next_seed = self._generator.randrange(SEEDS)
+
+    @property
+    def range_factor(self) -> float:
+        """The period of the next message, in multiples of the expected distance."""
+        return 2 * _RANGES[self.bits] * math.sqrt(GROUP_SIZE) * self.widening
 
     def _alone(self, vector: Tensor, message: Tensors) -> BlockBatch:
         return BlockBatch([Block(self, as_array(vector), tuple(map(as_array, message)))])
@@ -129,7 +144,7 @@ class Modulo(InPlaceCompressor):
 
     def mark_sent(self, draft: Draft) -> None:
         self.sketch, self.distances[...] = draft
-        self.next_seed = self._generator.randrange(SEEDS)
+        self.draw_seed()
 
     def encode_and_measure(self, vector: Tensor, message: Tensors) -> Array:
         self.encode_into(vector, message)
@@ -150,6 +165,32 @@ class Modulo(InPlaceCompressor):
         decoded = self.decode(message, vector)
         self.distances = as_array(distances)
         return decoded
+
+    @cached_property
+    def scores(self) -> Array:
+        """How often each group has been out of range recently, shape [groups, 1]."""
+        return as_array(torch.zeros_like(as_tensor(self.distances)))
+
+    @np.errstate(all="ignore")
+    def range_statistics(self, vector: Tensor, with_sizes: bool) -> Sequence[Array] | Tensor:
+        """Count the groups of the last merge that have failed, have failed repeatedly, and are stuck.
+
+        Call it once after each merge. `with_sizes` appends the mean squares of the distance from the peers and of the
+        weights, each summed over the groups.
+        """
+        failed, xp = self.out_of_range, namespace(self.scores)
+        self.scores = scores = xp.where(failed, self.scores + FAILURE_SCORE, self.scores - 1).clip(0, STUCK_SCORE + 1)
+        counts = [*map(xp.count_nonzero, (failed, failed & (scores > REPEATED_SCORE), scores > STUCK_SCORE))]
+        if not with_sizes:
+            return counts
+        rows = sample_rows(as_array(vector))
+        sample = astype(rows, namespace(rows).float32).reshape(-1)
+        weights = sum_of_squares(sample) * (self.groups / max(1, len(sample)))
+        return [*counts, sum_of_squares(self.distances[:, 0]), weights]
+
+    def note_exact_copy(self) -> None:
+        """Note that an uncompressed message has brought the stuck groups closer."""
+        as_tensor(self.scores).clamp_(max=REPEATED_SCORE)
 
     def state_dict(self) -> dict[str, Any]:
         state = {"distances": self.distances} | ({"sketch": self.sketch} if self.is_synchronous else {})
@@ -188,11 +229,6 @@ class BlockBatch:
         self._first = self._compressors[0]
         self._counts = [compressor.groups for compressor in self._compressors]
         self._rows = [slice(*ends) for ends in pairwise(accumulate(self._counts, initial=0))]
-        kernels = self._first.kernels
-        # The size of a batch varies with the timing of the messages, and must not decide when the kernels are compiled.
-        compiled = kernels.sketch, kernels.encode, kernels.merge
-        functions: Sequence[Callable[..., Any]] = compiled if len(blocks) == 1 else kernels.uncompiled
-        self._sketch, self._encode, self._merge = functions
 
     def _per_group(self, per_block: Array) -> Array:
         """Repeat values of the shape [..., blocks, :] for each group. Those of a single block can be broadcast."""
@@ -202,8 +238,8 @@ class BlockBatch:
         return numbers[0] if len(numbers) == 1 else self._per_group(np.array(numbers, np.float32)[:, None])
 
     def chunks(self) -> Iterator[tuple[slice, Array]]:
-        """Yield the indices and the weights of the groups for each kernel call."""
-        zeros = self._first.kernels.zeros
+        """Yield the indices and the weights of the groups in each chunk."""
+        zeros = self._first.tables.zeros
         for chunks in zip(*(compressor.chunks for compressor in self._compressors), strict=True):
             blocks = zip(chunks, self._blocks, strict=True)
             values = join([piece for chunk, block in blocks for piece in chunk.pieces(block.weights, zeros)])
@@ -211,12 +247,12 @@ class BlockBatch:
             yield slice(chunks[0].groups.start, chunks[0].groups.start + len(groups)), groups
 
     def sketch(self, chunks: list[Array]) -> Array:
-        return join([as_array(self._sketch(as_tensor(groups), self._first.kernels.probe)) for groups in chunks])
+        return join([as_array(sketch_groups(as_tensor(groups), self._first.tables.probe)) for groups in chunks])
 
     def _noise_and_periods(self, seeds: Array, period_bytes: Array) -> tuple[Tensor, Array]:
         xp = namespace(seeds)
-        noise = self._per_group(self._first.kernels.noise(seeds))
-        periods = ((astype(period_bytes, xp.int32) + _PERIOD_BIAS) << _PERIOD_SHIFT).view(xp.float32)
+        noise = self._per_group(self._first.tables.noise(seeds))
+        periods = ((astype(period_bytes, xp.int32) + PERIOD_BIAS) << PERIOD_SHIFT).view(xp.float32)
         # Vary the periods by up to an eighth. Otherwise, a round difference could always be a whole number of periods.
         periods *= 1 + noise[1, :, :1] / 4  # exact, and thus equal on all devices
         return as_tensor(noise), periods
@@ -230,10 +266,10 @@ class BlockBatch:
         *firsts, count = accumulate((compressor.tensors for compressor in compressors), initial=0)
         tensor = join([each.tensor_of_group + first for each, first in zip(compressors, firsts, strict=True)])
         typical = _finite_or_zero(sum_by_index(moved * moved, tensor, count) / sum_by_index(moved, tensor, count))
-        if_idle = (typical * _IDLE_MARGIN)[tensor]
+        if_idle = (typical * IDLE_MARGIN)[tensor]
         if self._first.is_synchronous:  # noise then leaves the mean alone, so be generous until a distance is observed
-            moved = xp.where(moved > _JUMP * distances, _JUMP_MARGIN * xp.maximum(moved, if_idle), moved)
-        if_idle *= moved <= _IDLE_MOVEMENT * distances
+            moved = xp.where(moved > JUMP * distances, JUMP_MARGIN * xp.maximum(moved, if_idle), moved)
+        if_idle *= moved <= IDLE_MOVEMENT * distances
         distances = xp.maximum(distances, moved)
         expected = xp.maximum(xp.maximum(_norms(sketch) * self._first.resolution, distances), if_idle)
         return distances[:, None], expected[:, None]
@@ -245,15 +281,14 @@ class BlockBatch:
         sketch = self.sketch([groups for _, groups in chunks])
         xp = namespace(sketch)
         distances, expected = self._expected_distances(sketch)
-        factor = 2 * _RANGES[first.bits] * math.sqrt(GROUP_SIZE)
-        wanted = expected * self._numbers_per_group([factor * each.widening for each in self._compressors])
-        period_bytes = (wanted.clip(_MIN_PERIOD, _MAX_PERIOD).view(xp.int32) >> _PERIOD_SHIFT) - _PERIOD_BIAS
+        wanted = expected * self._numbers_per_group([each.range_factor for each in self._compressors])
+        period_bytes = (wanted.clip(MIN_PERIOD, MAX_PERIOD).view(xp.int32) >> PERIOD_SHIFT) - PERIOD_BIAS
         for compressor, _, (seed, _, _) in self._blocks:
             fill(seed, compressor.next_seed)
         noise, periods = self._noise_and_periods(join([block.message[0] for block in self._blocks]), period_bytes)
         codes = []
         for rows, groups in chunks:
-            words = self._encode(as_tensor(groups), as_tensor(periods[rows]), noise, first.constants)
+            words = encode_groups(as_tensor(groups), as_tensor(periods[rows]), noise, first.constants)
             codes.append(astype(as_array(words) >> first.byte_shifts, xp.uint8))
         all_codes = join(codes, axis=1)
         for (_, _, (_, own_periods, own_codes)), rows in zip(self._blocks, self._rows, strict=True):
@@ -274,12 +309,12 @@ class BlockBatch:
         spreads = []
         for index, (rows, groups) in enumerate(self.chunks()):
             words = (all_codes[:, rows] << first.byte_shifts).sum(0, dtype=xp.int32)
-            inputs = map(as_tensor, (groups, words, periods[rows], expected[rows]))
-            spreads.append(as_array(self._merge(*inputs, noise, first.constants, weight, shrinks)))
+            inputs = as_tensor(groups), as_tensor(words), as_tensor(periods[rows]), as_tensor(expected[rows])
+            spreads.append(merge_groups(*inputs, noise, first.constants, weight, shrinks))
             self._write_back(index, groups)
         spread = join(spreads)
         out_of_range, observed = spread == OUT_OF_RANGE_SPREAD, spread * units
-        distances = xp.maximum(known + (1 - _DISTANCE_DECAY) * (observed - known), observed)
+        distances = xp.maximum(known + (1 - DISTANCE_DECAY) * (observed - known), observed)
         for compressor, rows, estimator in zip(self._compressors, self._rows, estimators, strict=True):
             compressor.out_of_range, compressor.distances[...] = out_of_range[rows], distances[rows]
             if estimator is not None:

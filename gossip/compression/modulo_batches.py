@@ -11,6 +11,9 @@ from gosgd.gossip.compression.message_format import MessageFormat
 from gosgd.gossip.compression.modulo import CPU_CHUNK_GROUPS, Block, BlockBatch, Draft, Modulo
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 
+_BATCH_GROUPS = 2 * CPU_CHUNK_GROUPS
+"""With two blocks or more in a batch, each is then a single chunk."""
+
 
 class _Buffer(NamedTuple):
     """Room for the compressed part of one block's message."""
@@ -32,7 +35,7 @@ class ModuloBatches:
         self, compressors: Mapping[int, Modulo], parameters: Sequence[Tensor], formats: Sequence[MessageFormat]
     ) -> None:
         self._compressors, self._parameters, self._formats = compressors, parameters, formats
-        self.size = CPU_CHUNK_GROUPS // max(compressor.groups for compressor in compressors.values())
+        self.size = _BATCH_GROUPS // max(compressor.groups for compressor in compressors.values())
         self._outgoing = {block: self._new_buffer(block) for block in compressors} if self.size > 1 else {}
         self._incoming: dict[int, list[_Buffer]] = {block: [] for block in compressors}
         self._waiting: dict[int, list[_WaitingMerge]] = {}

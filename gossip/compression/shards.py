@@ -48,7 +48,7 @@ class ShardCodec:
         self._layout = message_layout(compression, placement)
         self.nbytes = self._layout.nbytes
         with preserve_random_state():
-            self.compressor = compression.create()
+            self.compressor = compression.create(vector)
         self.compressor.bind(vector[span], placement, workspace)
         self.compressor.start_synchronous(vector[span])
 

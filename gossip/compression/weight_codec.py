@@ -34,12 +34,12 @@ class WeightCodec:
             self.parameters.append(weights[: message.placement.numel])
             self._buffers.append(weights[message.placement.numel :])
             if message.placement.numel:
-                self.compressors[block] = self.compression.create()
+                self.compressors[block] = self.compression.create(weights)
                 self.compressors[block].bind(self.parameters[block], message.placement, workspace)
         self._batches = self._create_batches()
 
     def _create_batches(self) -> ModuloBatches | None:
-        compressors = {block: each for block, each in self.compressors.items() if isinstance(each, Modulo)}
+        compressors = {block: each for block, each in self.compressors.items() if type(each) is Modulo}
         if len(compressors) < 2 or not self.parameters[0].is_cpu:
             return None
         batches = ModuloBatches(compressors, self.parameters, self._format.messages)
@@ -57,12 +57,7 @@ class WeightCodec:
             buffers.copy_(self._buffers[block])
         return compressed
 
-    def write(self, block: int, message: Tensor) -> None:
-        compressed = self._write_buffers(block, message)
-        if block in self.compressors:
-            self.compressors[block].encode_into(self.parameters[block], compressed)
-
-    def write_and_measure(self, block: int, message: Tensor) -> Array:
+    def write(self, block: int, message: Tensor) -> Array:
         """Write a message, and return the approximate sum of squares of its parameters."""
         if self._batches is not None and block in self.compressors:
             squares = self._batches.write(block, message)

@@ -52,16 +52,17 @@ class AsyncRms:
 
     Args:
         record: records an event on the vector's current stream, to detect completion. None on the CPU.
-        squares: the precomputed sum of squares of a CPU vector, if available.
+        squares: the vector's sum of squares, if it has been computed.
     """
 
     def __init__(self, vector: Tensor, record: Callable[[], Event] | None, squares: Tensor | None = None) -> None:
         self._numel = max(1, vector.numel())
-        self._norm_is_squared = has_fast_dot(vector)
-        if self._norm_is_squared:
-            self._norm_value = torch.dot(vector, vector) if squares is None else squares
-        else:
-            self._norm_value = _norm(vector).to("cpu", non_blocking=True)
+        if squares is None and has_fast_dot(vector):
+            squares = torch.dot(vector, vector)
+        self._norm_is_squared = squares is not None
+        self._norm_value = _norm(vector) if squares is None else squares
+        if record is not None:
+            self._norm_value = self._norm_value.to("cpu", non_blocking=True)
         self._event = None if record is None else record()
 
     def ready(self) -> bool:

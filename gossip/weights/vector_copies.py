@@ -3,16 +3,10 @@
 import torch
 from torch import Tensor
 
-from gosgd.utils.compile_with_fallback import CompiledKernel
-
 _CPU_CHUNK_SIZE = 1 << 16
 """CPU chunk size in elements, small enough that a chunk stays in the core's cache between passes."""
 _GPU_CHUNK_SIZE = 1 << 21
 """GPU chunk size in elements. Smaller chunks need more kernel launches, and larger chunks need more memory."""
-_MIN_COMPILE_NUMEL = 1 << 22
-"""Smaller tensors are copied eagerly, because `torch.compile`'s call overhead would outweigh the gain from fusion."""
-_ROW_LENGTH = 1024
-"""Weights are summed and then copied in rows of this length, so that the second read hits the L1 cache."""
 
 
 def conversion_chunk_size(vector: Tensor) -> int:
@@ -28,32 +22,23 @@ def lerp_or_copy(local_values: Tensor, received: Tensor, weight: float) -> None:
         local_values.lerp_(received, weight)
 
 
-def _copy_and_sum_squares(weights: Tensor, slot: Tensor) -> Tensor:
-    """Copy weights, and return the sum of their squares."""
-    slot.copy_(weights)
-    return torch.dot(weights.flatten(), weights.flatten())
+def sum_of_squares(vector: Tensor) -> Tensor:
+    """Return a vector's sum of squares. That of a 16-bit vector is a float32, which does not overflow."""
+    if vector.dtype.itemsize >= torch.float32.itemsize:
+        return torch.dot(vector, vector)
+    # A CPU would convert the whole vector at once.
+    chunks = torch.split(vector, _CPU_CHUNK_SIZE) if vector.is_cpu else [vector]
+    norms = torch.stack([torch.linalg.vector_norm(chunk, dtype=torch.float32) for chunk in chunks])
+    return torch.dot(norms, norms)
 
 
-def _fused_copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
-    """Copy 2-D weights and return each row's sum of squares. When compiled, this takes a single pass."""
-    assert weights.shape[1] == _ROW_LENGTH  # makes the size static for the compiler
-    square_sum = weights.square().sum(1, keepdim=True)
-    # A fake dependency on the sum makes Inductor fuse both loops. It alters only rows with NaN, which are never sent.
-    slot.copy_(torch.where(square_sum.isnan(), square_sum, weights))
-    return square_sum
-
-
-class MeasuringCopy:
-    """Copies a vector and returns its sum of squares. It is compiled after `compile_after` elements."""
-
-    def __init__(self, compile_after: int) -> None:
-        self._copy_rows = CompiledKernel(
-            _fused_copy_and_square, _copy_and_sum_squares, _MIN_COMPILE_NUMEL, compile_after
-        )
-
-    def __call__(self, vector: Tensor, target: Tensor) -> Tensor:
-        if vector.numel() < _MIN_COMPILE_NUMEL:
-            return _copy_and_sum_squares(vector, target)
-        end = len(vector) - len(vector) % _ROW_LENGTH
-        squares: Tensor = self._copy_rows(vector[:end].view(-1, _ROW_LENGTH), target[:end].view(-1, _ROW_LENGTH))
-        return squares.sum() + _copy_and_sum_squares(vector[end:], target[end:])
+def copy_and_measure(vector: Tensor, target: Tensor) -> Tensor:
+    """Copy a vector and return its sum of squares. A CPU reads each chunk from memory only once."""
+    if not vector.is_cpu or len(vector) <= _CPU_CHUNK_SIZE:
+        target.copy_(vector)
+        return sum_of_squares(vector)
+    squares = []
+    for chunk, copy in zip(torch.split(vector, _CPU_CHUNK_SIZE), torch.split(target, _CPU_CHUNK_SIZE), strict=True):
+        copy.copy_(chunk)
+        squares.append(sum_of_squares(chunk))
+    return torch.stack(squares).sum()

@@ -1,4 +1,4 @@
-"""Compressed gossip between GPU workers, compressed exchanges over NCCL, and compiled kernels."""
+"""Compressed gossip between GPU workers, and compressed exchanges over NCCL."""
 
 import threading
 
@@ -63,25 +63,10 @@ def test_compressed_diloco_over_nccl_delivers_the_mean_update(team, stand_in_log
 
 
 def test_int8_rounds_a_large_shard_without_bias():
-    vector, compressor = torch.randn(2**21 + 100, device="cuda"), Compression("int8").create()
+    vector = torch.randn(2**21 + 100, device="cuda")
+    compressor = Compression("int8").create(vector)
     compressor.bind(vector, Placement.of(vector), Workspace(vector))
     compressor.start_synchronous(vector)
     error = compressor.decode(compressor.encode(vector), vector) - vector
     assert error.abs().max() < vector.abs().max() / 125
     assert error.mean().abs() < 1e-3
-
-
-@pytest.mark.gpu(only="real")
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is", "ignore:TensorFloat32")
-@pytest.mark.parametrize("name", ["modulo", "int8"])
-def test_triton_kernels_are_as_accurate_as_eager_ones(name, caplog):
-    own = 0.02 * torch.randn(2**22, device="cuda")
-    sent, errors = own + 1e-3 * torch.randn_like(own), []
-    for compile_after in 1 << 60, 0:
-        compressor, merged = Compression(name).create(), own.clone()
-        compressor.bind(own, Placement.of(own), Workspace(own, compile_after=compile_after))
-        compressor.reset(own)
-        compressor.merge(compressor.encode(sent), merged, 1.0)
-        errors.append(float((merged - sent).norm()))
-    assert "could not be compiled" not in caplog.text
-    assert errors[1] == pytest.approx(errors[0], rel=0.02)

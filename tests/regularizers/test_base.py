@@ -372,12 +372,6 @@ def test_compile_failure_falls_back_to_eager_and_warns_once(caplog, monkeypatch)
     assert caplog.text.count("double could not be compiled and falls back to slower eager execution: no compiler") == 1
 
 
-def test_function_runs_eagerly_until_enough_elements_are_processed_then_is_compiled(monkeypatch):
-    monkeypatch.setattr(torch, "compile", lambda function, **options: function)
-    fused = CompiledWithFallback(lambda x: "compiled", lambda x: "fallback", small=2, after=4)
-    assert [fused(torch.ones(size)) for size in (2, 1, 2, 2, 1)] == ["fallback"] * 3 + ["compiled", "fallback"]
-
-
 def test_inductor_cache_owned_by_another_user_is_not_used(tmp_path, caplog, monkeypatch):
     def double(x):
         return 2 * x

@@ -6,7 +6,7 @@ later. In particular, a message's push-sum weight is never forwarded before that
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Event, Tensor
@@ -35,13 +35,13 @@ class CompletionQueue:
             if self._blocking:
                 self.finish()
 
-    def read_later(self, scalars: list[Array], use: Callable[..., None]) -> None:
-        """Call `use` with the values of `scalars`, once the device has computed them."""
-        if not isinstance(scalars[0], Tensor):
+    def read_later(self, scalars: Sequence[Array] | Tensor, use: Callable[..., None]) -> None:
+        """Call `use` with the values of `scalars`, or of a vector, once the device has computed them."""
+        if not isinstance(scalars, Tensor) and not isinstance(scalars[0], Tensor):
             self.add(None, lambda: use(*scalars))
             return
-        on_host = torch.stack(scalars).to("cpu", non_blocking=True)
-        record = event_recorder(scalars[0])
+        vector = scalars if isinstance(scalars, Tensor) else torch.stack([*scalars])
+        on_host, record = vector.to("cpu", non_blocking=True), event_recorder(vector)
         self.add(None if record is None else record(), lambda: use(*on_host.tolist()))
 
     def run_completed(self) -> None:

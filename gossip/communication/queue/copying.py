@@ -13,12 +13,11 @@ from gosgd.gossip.compression.base import Workspace
 from gosgd.gossip.compression.weight_codec import WeightCodec
 from gosgd.gossip.compression.wire_format import COMPRESSED, WireFormat
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
-from gosgd.gossip.weights.divergence import AsyncRms, has_fast_dot
+from gosgd.gossip.weights.divergence import AsyncRms, event_recorder, has_fast_dot
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.optimizer_hooks import is_capturing, run_eagerly
 from gosgd.gossip.weights.optimizer_state import has_cuda_graph
-from gosgd.gossip.weights.vector_copies import MeasuringCopy, lerp_or_copy
-from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
+from gosgd.gossip.weights.vector_copies import copy_and_measure, lerp_or_copy
 
 _ESTIMATE_INTERVAL_STEPS = 10
 """Steps between estimates of how far the workers' weights differ. An estimate doubles a small model's merge time."""
@@ -32,13 +31,13 @@ class WeightCopier:
         backend: defaults to the copy backend for the weights' device.
         parts: slices of the flat weights (blocks) that are sent as separate messages. Defaults to a single block.
         worker: worker id that is mixed into the seed, so that quantization noise is independent across workers.
-        compile_after: number of elements to process eagerly before switching to `torch.compile`.
         wire_format: the layout of compressed messages, if there are any.
 
     Attributes:
         codec: writes and merges compressed messages.
         timer: if set, times the writes and merges.
-        can_measure_magnitude: whether `write_and_measure` is supported, which requires weights on the CPU.
+        magnitudes: by block, the RMS of the parameters in its last message (a lower bound for int8 on a CPU). It is
+            known once that message is complete.
     """
 
     def __init__(
@@ -48,7 +47,6 @@ class WeightCopier:
         backend: CopyBackend | None = None,
         parts: Sequence[slice] = (slice(0, None),),
         worker: tuple[int, ...] = (),
-        compile_after: int = COMPILE_BREAK_EVEN_NUMEL,
         wire_format: WireFormat | None = None,
     ) -> None:
         self._blocks = [flat.vector[span] for span in parts]
@@ -56,10 +54,10 @@ class WeightCopier:
         self._parameters = [len(parameters) for parameters in self._parameter_blocks]
         self.backend = backend_for(flat.vector) if backend is None else backend
         self.timer: DeviceTimer | None = None
-        workspace = Workspace(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
+        workspace = Workspace(self._blocks[0], repr(("rounding", seed, *worker)))
         self.codec = None if wire_format is None else WeightCodec(wire_format, self._blocks, workspace)
-        self._copy_and_measure = MeasuringCopy(compile_after)
-        self.can_measure_magnitude = has_fast_dot(flat.vector) and not self.backend.asynchronous
+        self.magnitudes: dict[int, AsyncRms] = {}
+        self._record_event = event_recorder(flat.vector) if self.backend.asynchronous else None
         self._waits_in_optimizer = False
         self._has_other_writers = False
         self._blocks_being_copied: set[int] = set()
@@ -96,24 +94,25 @@ class WeightCopier:
         return self.timer.run(Operation.WRITE, partial(self._write, slot, block))
 
     def _write(self, slot: Tensor, block: int) -> Event | None:
-        weights = self._blocks[block]
+        weights, parameters, count = self._blocks[block], self._parameter_blocks[block], self._parameters[block]
         if self.codec is not None and slot.dtype == COMPRESSED:
-            return self.backend.compute_into(slot, partial(self.codec.write, block))
+            return self.backend.compute_into(slot, partial(self._compress, block))
+        if has_fast_dot(weights) and not self.backend.asynchronous:
+            self.magnitudes[block] = AsyncRms(parameters, None, copy_and_measure(parameters, slot[:count]))
+            if count < len(weights):
+                slot[count : len(weights)].copy_(weights[count:])
+            return None
+        # Enqueue the measurement before the copy, so that the copy's GPU event signals that both are done.
+        self.magnitudes[block] = AsyncRms(parameters, self._record_event)
         if not self._waits_in_optimizer:
             return self.backend.copy_now(slot[: len(weights)], weights)
         self._blocks_being_copied.add(block)
-        return self.backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
+        return self.backend.snapshot(slot[: len(weights)], weights, count)
 
-    def write_and_measure(self, slot: Tensor, block: int = 0) -> AsyncRms:
-        """Copy a block of weights into the buffer `slot`, and return its parameters' RMS (a lower bound for int8)."""
-        weights, parameters, param_count = self._blocks[block], self._parameter_blocks[block], self._parameters[block]
-        if self.codec is not None and slot.dtype == COMPRESSED:
-            square_sum = self.codec.write_and_measure(block, slot)
-        else:
-            square_sum = self._copy_and_measure(parameters, slot[:param_count])
-            if param_count < len(weights):
-                slot[param_count : len(weights)].copy_(weights[param_count:])
-        return AsyncRms(parameters, None, square_sum)
+    def _compress(self, block: int, message: Tensor) -> None:
+        assert self.codec is not None
+        squares = self.codec.write(block, message)
+        self.magnitudes[block] = AsyncRms(self._parameter_blocks[block], self._record_event, squares)
 
     def merge(self, slot: Tensor, weight: float, steps: int, block: int = 0, overwrite: bool = False) -> Event | None:
         """Average the received weights in `slot` into the local weights w: w <- (1 - weight) * w + weight * slot.

@@ -6,31 +6,25 @@ On a GPU, each result is read once it is ready, so the host never waits for one 
 import math
 from functools import partial
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import RangeRequest, WorkerId
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 from gosgd.gossip.communication.transports.base import Transport
-from gosgd.gossip.compression.arrays import Array, as_array, as_tensor, astype, namespace, sum_of_squares
+from gosgd.gossip.compression.arrays import sample_rows
 from gosgd.gossip.compression.base import RoundingCompressor
+from gosgd.gossip.compression.modulo import Modulo
 from gosgd.gossip.compression.range_monitor import RangeMonitor
 from gosgd.gossip.compression.weight_codec import WeightCodec
 from gosgd.gossip.methods.base import log
 
 _WIDENING_FRACTION = 0.25
 """A worker asks for a wider range if more than this fraction of a message was out of range."""
-_FAILURE_SCORE = 4
-"""A group's score rises by this when it is out of range, and otherwise falls by 1. Consecutive failures would not do,
-because a single distant weight is detected in only about half of the messages."""
-_BLOCK_LIMIT, _GROUP_LIMIT = 3 * _FAILURE_SCORE, 30 * _FAILURE_SCORE
-"""A worker asks for an exact block if half of its groups fail above the first score, or any above the second."""
 _CLOSE_UPDATES = 4
 """Workers are close if their distance is below this multiple of the updates between two messages."""
 _WARNING_DISTANCE = 0.7
 """Warn if the distance from the peers exceeds this fraction of the weights. Unrelated models have 1.4."""
-_ROW_LENGTH, _SAMPLED_ROWS = 64, 64
 _FIRST_CHECK_STEP = 16
 _WARM_UP_GROWTH = 3
 """A linear warm-up makes the squared update of a run's second half at least 7 times that of its first half."""
@@ -69,7 +63,7 @@ class _Approach:
     """Compares the distance in a block's exact messages with the worker's updates, on a sample of the weights."""
 
     def __init__(self, parameters: Tensor) -> None:
-        self._sample = _sample_rows(parameters)
+        self._sample: Tensor = sample_rows(parameters)
         self._previous = self._sample.clone()
         self._updates = parameters.new_zeros((), dtype=torch.float32)
         self._messages = 0
@@ -99,14 +93,9 @@ class RangeRequester(CompressionMonitor):
     def __init__(self, codec: WeightCodec, transport: Transport) -> None:
         super().__init__(transport)
         self._parameters = codec.parameters
-        self._compressors = codec.compressors
+        self._compressors = {block: each for block, each in codec.compressors.items() if isinstance(each, Modulo)}
         self._status = transport.status
         self._status_of = transport.status_of
-        self._scores = {
-            block: as_array(torch.zeros_like(as_tensor(compressor.distances)))
-            for block, compressor in self._compressors.items()
-        }
-        self._samples = [as_array(_sample_rows(parameters)) for parameters in codec.parameters]
         self._monitor = RangeMonitor(len(self._compressors), partial(log.warning, "worker %d: %s", self._rank))
         self._exact_blocks = 0
         self._has_warned_of_distance = False
@@ -133,9 +122,9 @@ class RangeRequester(CompressionMonitor):
 
     def after_merge(self, block: int, weight: float, is_exact: bool) -> None:
         if not is_exact:
-            self._reads.read_later(self._score_groups(block), partial(self._count, block))
-            if block not in self._squared_sizes and not self._has_warned_of_distance:
-                self._reads.read_later(self._measure_sizes(block), partial(self._compare_sizes, block))
+            with_sizes = block not in self._squared_sizes and not self._has_warned_of_distance
+            statistics = self._compressors[block].range_statistics(self._parameters[block], with_sizes)
+            self._reads.read_later(statistics, partial(self._count, block))
         elif block in self._approaches:
             self._exact_blocks += 1
             self.weights_replaced(block)  # the distance that has just been removed needs no range
@@ -145,26 +134,19 @@ class RangeRequester(CompressionMonitor):
         elif self._status.wants_exact(block):
             self._exact_blocks += 1
             self._status.set_range_request(block, RangeRequest.QUADRUPLE)
-            as_tensor(self._scores[block]).clamp_(max=_BLOCK_LIMIT)
+            self._compressors[block].note_exact_copy()
 
     def _end_approach(self, block: int, is_close: bool) -> None:
         if is_close and block in self._approaches:
             del self._approaches[block]
             self._status.set_range_request(block, RangeRequest.QUADRUPLE)
 
-    def _score_groups(self, block: int) -> list[Array]:
-        """Update the scores, and return the arguments of `_count`."""
-        failed, scores = self._compressors[block].out_of_range, self._scores[block]
-        xp = namespace(scores)
-        self._scores[block] = scores = xp.where(failed, scores + _FAILURE_SCORE, scores - 1).clip(0, _GROUP_LIMIT + 1)
-        return [xp.count_nonzero(failed), xp.count_nonzero(failed & (scores > _BLOCK_LIMIT)), scores.max()]
-
-    def _count(self, block: int, failed: int, failed_again: int, highest_score: int) -> None:
-        groups = len(self._scores[block])
+    def _count(self, block: int, failed: int, failed_again: int, stuck: int, *sizes: float) -> None:
+        groups = self._compressors[block].groups
         request = earlier_request = self._status.range_request(block)
         if failed_again >= groups / 2:
             self._warn_of_distance("it repeatedly failed to decode a block, and now asks for an exact copy")
-        if failed_again >= groups / 2 or highest_score > _GROUP_LIMIT:
+        if failed_again >= groups / 2 or stuck:
             request = RangeRequest.EXACT
         elif failed > _WIDENING_FRACTION * groups:
             request = RangeRequest.QUADRUPLE if request else RangeRequest.DOUBLE
@@ -173,14 +155,8 @@ class RangeRequester(CompressionMonitor):
         if request != earlier_request:
             self._status.set_range_request(block, request)
         self._monitor.count(groups, int(failed))
-
-    @np.errstate(all="ignore")
-    def _measure_sizes(self, block: int) -> list[Array]:
-        """Estimate the mean squares of the distance from the peers and of the weights, each summed over the groups."""
-        distances, rows = self._compressors[block].distances[:, 0], self._samples[block]
-        sample = astype(rows, namespace(rows).float32).reshape(-1)
-        scale = len(distances) / max(1, len(sample))
-        return [sum_of_squares(distances), sum_of_squares(sample) * scale]
+        if sizes:
+            self._compare_sizes(block, *sizes)
 
     def _compare_sizes(self, block: int, distance: float, weights: float) -> None:
         """Judge the whole model, because a single layer may have started at zero."""
@@ -216,7 +192,7 @@ class RoundingMonitor(CompressionMonitor):
         super().__init__(transport)
         self._name = codec.compression.name
         self._compressor = compressor
-        self._samples = [_sample_rows(parameters) for parameters in codec.parameters]
+        self._samples = [sample_rows(parameters) for parameters in codec.parameters]
         dtype = torch.promote_types(self._samples[0].dtype, torch.float32)
         # What the sampled weights would be with all merges, but without this worker's updates.
         self._origins = [sample.to(dtype, copy=True) for sample in self._samples]
@@ -264,12 +240,6 @@ class RoundingMonitor(CompressionMonitor):
                 math.sqrt(update / numel),
                 self._steps,
             )
-
-
-def _sample_rows(parameters: Tensor) -> Tensor:
-    """Return a view of evenly spaced runs of consecutive weights."""
-    rows = len(parameters) // _ROW_LENGTH
-    return parameters[: rows * _ROW_LENGTH].view(rows, _ROW_LENGTH)[:: max(1, rows // _SAMPLED_ROWS)]
 
 
 def create_monitor(codec: WeightCodec | None, transport: Transport) -> CompressionMonitor:

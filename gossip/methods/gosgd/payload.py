@@ -43,7 +43,6 @@ class WeightPayload(Payload):
         self._budget = budget
         self._settle_loads = settle_loads
         self._spans = [transport.spec.part(block) for block in range(transport.blocks)]
-        self._parameters = [flat.vector[: flat.parameter_size][span] for span in self._spans]
         self._newest_copies: dict[int, tuple[AsyncRms, int]] = {}  # the magnitude and the bytes, by block
         self._unapproved_copies: dict[MessageId, tuple[AsyncRms, int]] = {}
         self.load_filter = load_filter
@@ -64,12 +63,9 @@ class WeightPayload(Payload):
         block, event = message_id.block, None
         self.load_filter.tag(message_id)
         self.monitor.before_write(block, message_id.receiver)
-        if slot is not None and self.copier.can_measure_magnitude:
-            self._newest_copies[block] = self.copier.write_and_measure(slot, block), slot.nbytes
-        elif slot is not None:
-            # Enqueue the divergence check before the copy, so that the copy's GPU event signals that both are done.
-            self._newest_copies[block] = self._divergence.measure(self._parameters[block]), slot.nbytes
+        if slot is not None:
             event = self.copier.write(slot, block)
+            self._newest_copies[block] = self.copier.magnitudes[block], slot.nbytes
         self._unapproved_copies[message_id] = self._newest_copies[block]
         if self._exchange.tracer.on:
             self._trace("push", message_id)

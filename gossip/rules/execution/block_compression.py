@@ -51,7 +51,7 @@ class BlockCompression:
         self._saved: dict[str, Any] = {}  # restored states of the calls that have not been made yet
         self._weight_sample = _sample(weights).clone()
         with preserve_random_state():
-            self._compressor = self.compression.create()
+            self._compressor = self.compression.create(weights)
         if self._compressor.has_range:  # it chooses its first range from the distance to these weights
             complete = Mix.uniform(context.workers)
             for algorithm in (NeighbourMixing, choose_mixing(complete, self.compression, of_weights)):

@@ -5,7 +5,6 @@ Overlapped exchanges run one after the other, so that all ranks issue their depe
 
 import contextlib
 import copy
-import sys
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -97,11 +96,10 @@ class RuleMixing(BlockMixing):
         self.main_runner = max(reversed(self.runners.values()), key=lambda runner: runner.has_parameters)
 
     def _workspace(self, vector: Tensor) -> Workspace:
-        # Never compile: the kernels round differently, and a resumed job would switch to them at another step.
         key = vector.dtype, vector.device
         if key not in self._workspaces:
             template = vector.new_empty(1).expand(min(self._flat.dimension, _SCRATCH_NUMEL))
-            self._workspaces[key] = Workspace(template, compile_after=sys.maxsize)
+            self._workspaces[key] = Workspace(template)
         return self._workspaces[key]
 
     def attach(self, optimizer: Optimizer, before_update: Callable[[], None]) -> None:

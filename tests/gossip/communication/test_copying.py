@@ -11,7 +11,6 @@ from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.wire_format import WireFormat
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
 
 
 def copier_and_slot(flat, compress, part=slice(0, None), **options):
@@ -59,24 +58,18 @@ def test_float16_message_is_lossless_for_float16_model():
     assert torch.equal(model.weight, before)
 
 
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is")  # torch's compiler imports it
-@pytest.mark.parametrize("compile_after", [COMPILE_BREAK_EVEN_NUMEL, pytest.param(0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("compress", [None, "int8"])
-@pytest.mark.in_ci("int8-*")
-def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(
-    compress, compile_after, caplog, monkeypatch
-):
-    for threshold in ("weights.vector_copies._MIN_COMPILE_NUMEL", "compression.int8._SMALL"):
-        monkeypatch.setattr(f"gosgd.gossip.{threshold}", 1)
+def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(compress):
     model = nn.Linear(300, 300)
     model.register_buffer("variance", torch.full((100,), 1e9))
     flat = FlatParameters(model)
     part = slice(1001, flat.dimension)
     block, parameters = flat.vector[part], flat.vector[part.start : flat.parameter_size]
-    copier, slot = copier_and_slot(flat, compress, part, compile_after=compile_after)
+    copier, slot = copier_and_slot(flat, compress, part)
 
     size = parameters.double().square().mean().sqrt().item()
-    measured = copier.write_and_measure(slot).read()
+    copier.write(slot)
+    measured = copier.magnitudes[0].read()
     if compress == "int8":
         assert size / 8 <= measured <= size
     else:
@@ -84,6 +77,6 @@ def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(
         assert torch.equal(slot, block)
     for at, value in itertools.product((0, 5000, -1), (math.nan, -math.inf, 1e9)):
         parameters[at] = value
-        assert not copier.write_and_measure(slot).read() < 1e6
+        copier.write(slot)
+        assert not copier.magnitudes[0].read() < 1e6
         parameters[at] = 0
-    assert "not be compiled" not in caplog.text

@@ -8,7 +8,6 @@ import torch
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec, with_block
 from gosgd.gossip.compression.int8 import QUANT_GROUP_SIZE, Int8Layout, Int8Quantizer
 from gosgd.gossip.compression.loading import Compression
-from gosgd.gossip.compression.message_format import PackedTensors
 
 
 def received(weights, rounding=None):
@@ -59,39 +58,6 @@ def test_non_finite_weight_affects_only_its_quantization_group(value):
     weights = normal(3)
     weights[1, 5] = value
     assert received(weights).isfinite().sum(1).tolist() == [QUANT_GROUP_SIZE, 0, QUANT_GROUP_SIZE]
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is")  # torch's compiler imports it
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.in_ci("dtype0")
-def test_compiled_kernels_are_unbiased_and_match_eager_merge(dtype, caplog, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.compression.int8._SMALL", 1)
-    weights = (normal(1100) * torch.logspace(-30, 30, 1100).unsqueeze(1)).to(dtype)
-    weights[0] = weights[1, :40] = 0
-    weights[-3:, 5] = torch.tensor([math.inf, -math.inf, math.nan])
-    layout = Int8Layout.of(range(weights.numel()), weights.numel(), dtype)
-    values, scales, _, _ = PackedTensors(layout.specs).views(torch.empty(layout.nbytes, dtype=torch.int8))
-    compiled, messages = Int8Quantizer(weights.flatten(), 0, compile_after=0), 400
-    exact = weights[2:-3].double()
-    errors = []
-    for _ in range(messages):
-        compiled.round(weights, values, scales)
-        errors.append(((values * scales)[2:-3] - exact) / (exact.abs().amax(1, keepdim=True) / 126))
-    steps = torch.stack(errors)
-    assert steps.abs().max() < 1.001
-    assert steps.mean(0).abs().max() < 5.5 * 0.5 / math.sqrt(messages)
-    assert steps.mean().abs() < 1e-3
-    assert not values[weights == 0][:104].any()
-    assert scales.isfinite().flatten().tolist() == [True] * 1097 + [False] * 3
-
-    for weight in (1 / 3, 0.9):
-        merged = [weights.flip(1), weights.flip(1)]
-        compiled.merge(merged[0], values, scales, weight)
-        Int8Quantizer(weights.flatten(), 0).merge(merged[1], values, scales, weight)
-        difference = (merged[0] - merged[1])[2:-3] / exact.abs().amax(1, keepdim=True)
-        assert difference.abs().max() < 2 * torch.finfo(dtype).eps
-    assert "not be compiled" not in caplog.text
 
 
 def test_quantization_groups_are_aligned_regardless_of_block_offset():

@@ -51,10 +51,10 @@ ROWS = {
 each_row = pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
 
 
-def bound(option, vector, sizes=None, **workspace):
+def bound(option, vector, sizes=None):
     """Return a compressor that is bound to `vector` and uses it as its reference, if it needs one."""
     compressor = Compression(option).create()
-    compressor.bind(vector, Placement(0, sizes or (len(vector),), vector.dtype), Workspace(vector, **workspace))
+    compressor.bind(vector, Placement(0, sizes or (len(vector),), vector.dtype), Workspace(vector))
     if isinstance(compressor, modulo.Modulo):
         compressor.reset(vector)
     return compressor
@@ -134,7 +134,7 @@ def test_modulo_packs_the_low_bits_of_the_rotated_weights(bits):
     own, sent = nearby_vectors(1280)
     sender = bound({"name": "modulo", "bits": bits}, own)
     seed, period_bytes, packed = sender.encode(sent)
-    signs, dither = sender.kernels.noise(seed.numpy())[:, 0].astype(float)
+    signs, dither = sender.tables.noise(seed.numpy())[:, 0].astype(float)
     exponents, quarters = np.divmod(period_bytes.numpy().astype(int), 4)
     periods = 2.0 ** (exponents - 40) * (1 + quarters / 4) * (1 + dither[0] / 4)
     rotation = np.ones((1, 1))
@@ -187,27 +187,3 @@ def test_modulo_does_not_depend_on_chunks_or_autocast(monkeypatch):
     with torch.autocast("cpu"):
         chunked = bound("modulo", own, sizes).decode(bound("modulo", own, sizes).encode(sent), own)
     torch.testing.assert_close(chunked, whole)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is")  # torch's compiler imports it
-@pytest.mark.parametrize("bits", [2, 3, 4])
-@pytest.mark.in_ci("2", "4")  # they share a compiled kernel
-def test_compiled_modulo_equals_eager(bits, caplog):
-    own, sent = nearby_vectors(100_000)
-    option = {"name": "modulo", "bits": bits}
-    with caplog.at_level("INFO", "gosgd"):
-        eager, compiled = (bound(option, own, compile_after=after).encode(sent) for after in (1 << 60, 0))
-        receivers = [bound(option, own, compile_after=after) for after in (1 << 60, 0)]
-        decoded = [receiver.decode(eager, own) for receiver in receivers]
-    assert [record.message.split()[0] for record in caplog.records if record.name == "gosgd"] == ["compiling"] * 4
-    assert (eager[2] == compiled[2]).float().mean() > 0.995
-    assert ((decoded[0] - decoded[1]).abs() < 1e-5).float().mean() > 0.995
-    assert receivers[1].distances.mean() == pytest.approx(receivers[0].distances.mean(), rel=1e-3, abs=0)
-    assert receivers[0].distances.mean() > 0
-    for mode in torch.no_grad(), torch.autocast("cpu", torch.bfloat16), torch.autocast("cpu", torch.float16):
-        with mode, torch.compiler.set_stance("fail_on_recompile"):
-            bound(option, own, compile_after=0).encode(sent)
-            assert torch.equal(bound(option, own, compile_after=0).decode(eager, own), decoded[1])
-    assert "could not be compiled" not in caplog.text

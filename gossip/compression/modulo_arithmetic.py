@@ -1,4 +1,4 @@
-"""The arithmetic of `modulo` on each weight, for which modulo.py has the formulas.
+"""The torch code of `modulo` that touches each weight, for which modulo.py has the formulas.
 
 Weights and phases have the shape [groups, rows, columns], and values per group have the shape [groups, 1].
 """
@@ -12,7 +12,6 @@ from torch import Tensor
 
 from gosgd.gossip.compression.arrays import Array, as_array, as_tensor, namespace
 from gosgd.gossip.compression.rotated_sign import hadamard
-from gosgd.utils.compile_with_fallback import CompiledKernel
 
 ROWS, COLUMNS = 8, 16
 GROUP_SIZE = ROWS * COLUMNS
@@ -20,26 +19,18 @@ GROUP_SIZE = ROWS * COLUMNS
 SKETCH_SIZE = 4
 """Random projections per group, from which its movement is estimated without a copy of the weights."""
 SEEDS = 1 << 16
-_NOISE_THRESHOLD = 0.7
+NOISE_THRESHOLD = 0.7
 """A group is out of range if its excess is above this fraction of that of uniform noise, which has an SD of 0.08."""
 OUT_OF_RANGE_SPREAD = 0.35
 """The RMS phase difference that is assumed for such a group. At 2 bits, it triples the next period."""
-_MIN_SIGNAL_TO_NOISE = 0.8
+MIN_SIGNAL_TO_NOISE = 0.8
 """Below this ratio of the squared distance to the quantization noise, a group moves only part of the way."""
-_PHASE_TOLERANCE = 1e-5
+PHASE_TOLERANCE = 1e-5
 """The rounding error of a phase in float32."""
-_MIN_COMPILE_NUMEL = 1 << 16
-_FUSE_ROWS = {
-    "realize_reads_threshold": 100,
-    "realize_acc_reads_threshold": 100,
-    "realize_opcount_threshold": 1000,
-    "unroll_reductions_threshold": ROWS + 1,
-}
-"""Without these Inductor options, each stage of the butterflies is a separate pass over memory."""
 
 
 class Constants(NamedTuple):
-    """Operands of the kernels. Numbers are tensors, which torch would otherwise create in each call."""
+    """Operands of the functions below. Numbers are tensors, which torch would otherwise create in each call."""
 
     rotation: Tensor
     row_rotation: Tensor
@@ -52,27 +43,22 @@ class Constants(NamedTuple):
     step: float
 
 
-class Kernels:
-    """The random numbers and compiled functions that all blocks share."""
+class Tables:
+    """The random numbers and matrices that all blocks share."""
 
-    def __init__(self, vector: Tensor, seed: int | str, compile_after: int) -> None:
+    def __init__(self, vector: Tensor, seed: int | str) -> None:
         self.generator = random.Random(seed)
         self._device = device = vector.device
         # Use a hash, because all hosts need the same numbers and PyTorch's RNG may differ between versions.
         digest = hashlib.shake_128(b"gosgd").digest(2 * (SEEDS + GROUP_SIZE))
         integers = torch.frombuffer(bytearray(digest), dtype=torch.int16)
         table = torch.stack([1.0 - 2 * (integers & 1), (integers >> 1) / 2**15])
-        table = table.to(device, torch.promote_types(vector.dtype, torch.float32))
+        self.signs_and_dither = table = table.to(device, torch.promote_types(vector.dtype, torch.float32))
         self._windows = as_array(table.unfold(1, GROUP_SIZE, 1))
         self._rotations = [hadamard(size).to(device) for size in (GROUP_SIZE, ROWS, COLUMNS)]
         self.probe = (table[1, :GROUP_SIZE] / table[1, :GROUP_SIZE].norm()).view(SKETCH_SIZE, -1)
         zeros = as_array(vector.new_zeros(GROUP_SIZE))
         self.zeros = [zeros[:length] for length in range(GROUP_SIZE)]
-        self.sketch, self.encode, self.merge = (
-            CompiledKernel(function, small=_MIN_COMPILE_NUMEL, after=compile_after // 4, options=_FUSE_ROWS)
-            for function in (_sketch, _encode, _merge)
-        )
-        self.uncompiled = _sketch, _encode, _merge
 
     def constants(self, bits: int) -> Constants:
         rows = torch.arange(ROWS, dtype=torch.int32, device=self._device)
@@ -87,7 +73,7 @@ class Kernels:
             code_mask=rows.new_full((), levels - 1),
             levels=rotation.new_full((), levels),
             half_step=rotation.new_full((), 0.5 / levels),
-            max_rounding=rotation.new_full((), 0.5 / levels + _PHASE_TOLERANCE),
+            max_rounding=rotation.new_full((), 0.5 / levels + PHASE_TOLERANCE),
             step=1 / levels,
         )
 
@@ -96,23 +82,14 @@ class Kernels:
         return self._windows[:, seeds]
 
 
-def _sketch(groups: Tensor, probe: Tensor) -> Tensor:
+def sketch_groups(groups: Tensor, probe: Tensor) -> Tensor:
     """Project each group linearly, so that the norm of the result estimates its RMS. A matmul might use TF32."""
     return (groups.view(-1, SKETCH_SIZE, GROUP_SIZE // SKETCH_SIZE) * probe).sum(2)
 
 
 def _rotate(values: Tensor, constants: Constants) -> Tensor:
     """Apply the Hadamard transform to each group."""
-    if torch.compiler.is_compiling():
-        # Butterflies between the rows fuse with the operations before them, and leave an eighth of the matmul.
-        rows = values.unbind(1)
-        for _ in range(ROWS.bit_length() - 1):
-            pairs = [*zip(rows[::2], rows[1::2], strict=True)]
-            rows = (*(a + b for a, b in pairs), *(a - b for a, b in pairs))
-        flat = torch.stack(rows, dim=1).view(-1, COLUMNS)
-        # The clone is optimized away. Without it, in-place operations on the view compile to nested index divisions.
-        return _matmul(flat, constants.column_rotation).view_as(values).clone()
-    if not values.is_cpu:
+    if not values.is_cpu:  # TF32 would round the larger values between the two factors below
         return _matmul(values.view(-1, GROUP_SIZE), constants.rotation).view_as(values)
     # H is a Kronecker product, whose two factors need a fifth of the arithmetic. The result is stored row by row, so
     # that rotating it back needs no copy.
@@ -126,7 +103,7 @@ def _matmul(left: Tensor, right: Tensor) -> Tensor:
 
 def _shifted(words: Tensor, constants: Constants) -> Tensor:
     """Return each row's code in the low bits of an integer, stored in the same order as the result of `_rotate`."""
-    if torch.compiler.is_compiling() or not words.is_cpu:
+    if not words.is_cpu:
         return words >> constants.code_shifts
     return (words.transpose(0, 1) >> constants.code_shifts[:, None, :1]).transpose(0, 1)
 
@@ -136,7 +113,7 @@ def _phases(groups: Tensor, periods: Tensor, signs: Tensor, dither: Tensor, cons
     return _rotate((groups * signs).mul_(frequencies).add_(dither).frac_().float(), constants)
 
 
-def _encode(groups: Tensor, periods: Tensor, noise: Tensor, constants: Constants) -> Tensor:
+def encode_groups(groups: Tensor, periods: Tensor, noise: Tensor, constants: Constants) -> Tensor:
     """Return the codes of each column in the low bytes of one integer, shape [groups, 1, columns]."""
     signs, dither = noise.view(2, -1, ROWS, COLUMNS).unbind()
     codes = _phases(groups, periods, signs, dither, constants).mul_(constants.levels).floor_().int()
@@ -144,7 +121,7 @@ def _encode(groups: Tensor, periods: Tensor, noise: Tensor, constants: Constants
     return codes.sum(1, keepdim=True, dtype=torch.int32)
 
 
-def _merge(
+def merge_groups(
     groups: Tensor,
     words: Tensor,
     periods: Tensor,
@@ -153,26 +130,23 @@ def _merge(
     constants: Constants,
     weight: Array,
     shrinks: bool,
-) -> Tensor:
+) -> Array:
     """Merge a message into `groups`. Return the RMS difference of the phases, of which `expected` is the prediction."""
     signs, dither = noise.view(2, -1, ROWS, COLUMNS).unbind()
     step = constants.step
     codes = _shifted(words, constants).bitwise_and_(constants.code_mask).float()
-    # With `sub_(codes, alpha=step)`, the compiled kernel of one bit width would be reused for another.
     offsets = _phases(groups, periods, signs, dither, constants).addcmul_(codes, constants.half_step, value=-2)
     offsets.sub_(constants.half_step)
     offsets.sub_(offsets.round())
     # Quantization explains half a step. The expected excess is the Huber loss of the true difference.
     excess = as_array(offsets.abs().sub_(constants.max_rounding).relu_().sum(1).sum(1, keepdim=True)) / GROUP_SIZE
     xp = namespace(excess)
-    in_range = excess <= _NOISE_THRESHOLD * (0.5 - step / 2) ** 2
+    in_range = excess <= NOISE_THRESHOLD * (0.5 - step / 2) ** 2
     spread = xp.sqrt((excess + 2 * step) * excess)
     factors = as_array(periods) * in_range * (-weight / GROUP_SIZE)
     if shrinks:
         # A period that is far too long would add more noise than it removes distance. Equal weights stay unchanged.
-        gain = xp.maximum(spread, as_array(expected)) * spread / (_MIN_SIGNAL_TO_NOISE * step**2 / 12)
+        gain = xp.maximum(spread, as_array(expected)) * spread / (MIN_SIGNAL_TO_NOISE * step**2 / 12)
         factors *= gain.clip(max=1)
-    # Joining makes the compiler store the factors, instead of computing them again for each row.
-    results = xp.concatenate([factors[None], xp.where(in_range, spread, OUT_OF_RANGE_SPREAD)[None]])
-    groups.addcmul_(_rotate(offsets, constants).mul_(signs), as_tensor(results[0, :, None]))
-    return as_tensor(results[1])
+    groups.addcmul_(_rotate(offsets, constants).mul_(signs), as_tensor(factors[:, None]))
+    return xp.where(in_range, spread, OUT_OF_RANGE_SPREAD)
