@@ -55,8 +55,23 @@ def test_sparse_loco_averages_a_coordinate_over_its_senders():
     def mix(*_, decode):
         return sum(decode(*compressor.encode(one)) for one in weights) / 2
 
-    mix.compressor = compressor
+    mix.compressor, rule.shapes = compressor, {"weight": torch.Size([4])}
     assert rule.exchange(weights[0], rule.init(torch.zeros(4)), mix).tolist() == [4, 4, 0, -1]
+
+
+def test_sparse_loco_sends_the_largest_values_of_each_chunk():
+    rule = runpy.run_path(str(ROOT / "examples/sparse_loco.py"))["SparseLoCo"]()
+    rule.shapes = {"weight": torch.Size([128, 96]), "bias": torch.Size([128])}
+    weights = torch.arange(1.0, 128 * 97 + 1)
+
+    def mix(*message, decode):
+        return decode(*message)
+
+    mix.compressor = None
+    matrix, bias = rule.exchange(weights, rule.init(torch.zeros_like(weights)), mix).split([128 * 96, 128])
+    assert bias.nonzero().flatten().tolist() == [62, 63, 126, 127]
+    # Each of the four tiles of 64 x 48 sends 96 values, which are its last two rows.
+    assert matrix.view(128, 96).count_nonzero(1).tolist() == 2 * (62 * [0] + [96, 96])
 
 
 @pytest.mark.slow
