@@ -62,7 +62,8 @@ def parse_edge_list(path: Path, lines: Iterable[Line], workers: int) -> list[Edg
     Raises `UserError` for any other line, which networkx would skip, and as soon as there are too many nodes.
     """
     edges, nodes = [], set()
-    for number, cells in _without_counts(path, _without_header(list(lines)), workers):
+    rows = _without_header(_without_column_numbers(path, list(lines), workers))
+    for number, cells in _without_counts(path, rows, workers):
         if (edge := _parse_edge(cells)) is None:
             raise UserError(
                 f"{path}:{number}: got {clip(' '.join(cells), 60)!r}, expected the two nodes of an edge, such as 0 1;"
@@ -111,6 +112,29 @@ def _node(cell: str) -> str:
 
 def _is_numbered(cells: Sequence[str]) -> bool:
     return all(parse_number(cell) is not None for cell in cells[:2])
+
+
+def _without_column_numbers(path: Path, lines: list[Line], workers: int) -> list[Line]:
+    """Drop the header that pandas gives to unnamed columns. The same line 0,1 begins most lists without a header."""
+    if path.suffix.lower() != ".csv" or len(lines) < 2 or lines[0].cells != ["0", "1"]:
+        return lines
+    edges = [edge for line in lines[1:] if (edge := _parse_edge(line.cells)) is not None]
+    if len(edges) < len(lines) - 1 or len(nodes := nodes_of(edges)) != workers:
+        return lines
+    if nodes.isdisjoint(lines[0].cells):
+        return lines[1:]
+    import networkx  # slow to import
+
+    graph = to_graph(edges)
+    if graph.has_edge("0", "1") or not networkx.is_connected(graph):
+        return lines
+    graph.add_edge("0", "1")
+    if len(graph) == workers and networkx.is_regular(graph):  # the edge completes a ring, a torus or a hypercube
+        return lines
+    raise UserError(
+        f"{path}:{lines[0].number}: got '0,1', which could be an edge or the header of pandas, expected only one"
+        " reading; put the line source,target before an edge, or in place of the header"
+    )
 
 
 def _without_header(lines: list[Line]) -> list[Line]:

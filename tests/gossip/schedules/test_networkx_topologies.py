@@ -53,6 +53,9 @@ def test_unsupported_graph_is_rejected(graph, complaint):
         ("g.csv", ",0,1\n0,1,2\n1,0,1\n"),
         ("g.csv", "Our links\nu,v\n1,2\n0,1\n"),
         ("g.csv", "a,b\nb,c\n"),
+        ("g.csv", "0,1\na,b\nb,c\n"),
+        ("g.csv", "0,1\n0,1\n1,2\n"),
+        ("g.csv", "0,1\n1,2\n"),
         ("g.csv", 'From,To\n"New York",Paris\nParis,Rome\n'),
     ],
 )
@@ -78,6 +81,20 @@ def test_an_invalid_edge_list_is_rejected(tmp_path, text, complaint):
     (tmp_path / "g.txt").write_text(text)
     with pytest.raises(ValueError, match=complaint):
         MatrixConfig.of(schedule=tmp_path / "g.txt").check(3)
+
+
+@pytest.mark.parametrize("edges", ["0,2\n1,2\n2,3\n", "0,2\n2,1\n1,3\n3,0\n", "1,2\n2,3\n3,4\n"])
+def test_a_first_line_that_could_be_the_header_of_pandas_is_rejected(tmp_path, edges):
+    (tmp_path / "g.csv").write_text(f"0,1\n{edges}")
+    with pytest.raises(ValueError, match=r"g\.csv:1: got '0,1', which could be an edge or the header of pandas"):
+        MatrixConfig.of(schedule=tmp_path / "g.csv").check(4)
+
+
+@pytest.mark.parametrize("make", [nx.cycle_graph, nx.complete_graph, nx.path_graph, lambda n: nx.star_graph(n - 1)])
+def test_the_usual_graphs_need_no_header(tmp_path, make):
+    nx.write_edgelist(make(5), tmp_path / "g.csv", delimiter=",", data=False)
+    found, expected = (MatrixConfig.of(schedule=one).matrix(0, 5) for one in (tmp_path / "g.csv", make(5)))
+    np.testing.assert_allclose(found, expected)
 
 
 @pytest.mark.parametrize("matrix", [[[0.9, 0.1], [0.1, 0.9]], PATH, np.full((4, 4), 0.25), np.eye(3)], ids=len)
