@@ -62,8 +62,8 @@ class JobShards:
         if isinstance(self._partition, OwnConfig) or not (isinstance(self._run.data, CustomData) or self._job.hosts):
             return
         is_divided = batches.needs_same_data or self._partition is not None or self._traits.divides_batches
-        if is_divided and (source := self._data.training_source()) is not None:
-            check_same_training_set(self._job, source)
+        if is_divided:
+            check_same_training_set(self._job, self._data.training_digest)
 
     def _epoch_lengths_may_differ(self) -> bool:
         if self._partition is not None and not isinstance(self._partition, OwnConfig):

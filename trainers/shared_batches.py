@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+from collections.abc import Callable
 from typing import Any
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
@@ -11,8 +12,7 @@ from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.batch_pool import BatchPool
 from gosgd.trainers.data.sampling.loader_position import LoaderPosition
-from gosgd.trainers.data.sampling.samples import SampleSource
-from gosgd.trainers.data.training_digest import digests_differ, training_digest
+from gosgd.trainers.data.training_digest import Digest, digests_differ
 from gosgd.utils.checks import Checks
 
 _OWN_SHARD_FIX = (
@@ -68,19 +68,19 @@ def gather_epoch_lengths(
     return lengths
 
 
-def check_same_training_set(job: Job, source: SampleSource, index: int = 0) -> None:
+def check_same_training_set(job: Job, make_digest: Callable[[], Digest | None], index: int = 0) -> None:
     """Compare a digest with those of the adjacent workers and processes. Nobody waits: the later one sees both."""
-    if job.workers == 1 and job.shard is None:
+    if (job.workers == 1 and job.shard is None) or (own := make_digest()) is None:
         return
-    own = training_digest(source)
     for other in _share(job, f"training-set-{index}", own, with_siblings=True):
         if digests_differ(own, other):
             job.checks.fail(
                 "different_training_data",
                 f"got different training data in worker {job.rank} and a peer ({own['exact']['size']:,} and"
                 f" {other['exact']['size']:,} samples), expected the same, because each draws only its share. The usual"
-                " cause is a random split that is drawn after seeding by rank. Workers then train on each other's"
-                " held-out samples, which different_held_out_data sees only in eval_data. Give the split a generator"
+                " causes are files that differ between hosts, and a random split that is drawn after seeding by rank."
+                " Workers then train on each other's held-out samples, which different_held_out_data sees only in"
+                " eval_data. Copy the files again, or give the split a generator"
                 f" with the same seed on all workers; {_OWN_SHARD_FIX}",
             )
 

@@ -25,7 +25,7 @@ from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationS
 from gosgd.trainers.data.sampling.loader_position import LoaderPosition
 from gosgd.trainers.data.sampling.partitions import AnyPartition, IntArray
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec, Sampling
-from gosgd.trainers.data.sampling.samples import SampleSource
+from gosgd.trainers.data.training_digest import Digest
 from gosgd.utils.errors import UserError
 
 _SPLIT_OPTION_DESCRIPTION = (
@@ -469,8 +469,8 @@ class Data(ABC):
         """Return the number of training samples. The default, None, means that the dataset has no random access."""
         return None
 
-    def training_source(self) -> SampleSource | None:
-        """Return the training samples, for comparing them with other workers'. None means that they have no index."""
+    def training_digest(self) -> Digest | None:
+        """Return a digest of the training samples, to compare with other workers'. None if they have no index."""
         return None
 
     def train_labels(self) -> IntArray | None:

@@ -54,6 +54,7 @@ from gosgd.trainers.data.sampling.samples import (
 )
 from gosgd.trainers.data.sampling.stratified_split import balanced_subset, split_off
 from gosgd.trainers.data.summary_line import pluralize, validation_note
+from gosgd.trainers.data.training_digest import Digest, training_digest
 from gosgd.trainers.torch_settings.rng_state import seed_cpu
 from gosgd.utils.errors import UserError
 
@@ -136,9 +137,8 @@ class MapStyleData(Data):
     def train_size(self) -> int:
         return len(self._train)
 
-    def training_source(self) -> SampleSource:
-        source: SampleSource = self._train
-        return source
+    def training_digest(self) -> Digest:
+        return training_digest(self._train)
 
     def train_labels(self) -> IntArray | None:
         labels = class_labels(self._train)

@@ -21,6 +21,7 @@ _PROBES = 8
 _READS = 3
 """A transform may have its own random generator. A field that changes between these reads says nothing."""
 _ELEMENTS_IN_MEMORY = 1 << 20
+_STRETCHES, _STRETCH_LENGTH = 64, 1024
 _TOLERANCE = 1e-2
 """Of floats and pixels, because hosts may also decode images differently."""
 
@@ -43,6 +44,17 @@ def training_digest(source: SampleSource) -> Digest:
         dense = [tensor for tensor in dataset.tensors if tensor.layout == torch.strided]
         fields["tensors"] = list(map(_sketch_rows, dense))
     return {"exact": exact, "fields": fields}
+
+
+def token_digest(size: int, **arrays: Any) -> Digest:
+    """Return the digest of `size` samples of text, which are cut from arrays of integers that may be on a slow disk."""
+    exact = {"size": size}
+    for name, array in arrays.items():
+        length = min(len(array), _STRETCH_LENGTH)
+        starts = np.linspace(0, len(array) - length, _STRETCHES, dtype=np.int64)
+        stretches = array[(starts[:, None] + np.arange(length)).ravel()]
+        exact[name] = _checksum(np.append(stretches.astype(np.int64), len(array)))
+    return {"exact": exact, "fields": {}}
 
 
 def digests_differ(own: Digest, other: Digest) -> bool:

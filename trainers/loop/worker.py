@@ -20,6 +20,7 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
+from gosgd.trainers.data.training_digest import training_digest
 from gosgd.trainers.local_step.device_and_threads import choose_device
 from gosgd.trainers.loop.attached import AttachedLoop, LoopStopped
 from gosgd.trainers.loop.batch_checks import infer_per_process
@@ -129,7 +130,7 @@ class Worker:
             lengths = gather_epoch_lengths(job, steps * per_step, batches.stream, has_own_shard, needs_all)
             batches.steps_per_epoch = round(fmean(lengths) / per_step)
         if (source := batches.shared_source()) is not None:
-            check_same_training_set(job, source, len(created))
+            check_same_training_set(job, lambda: training_digest(source), len(created))
         created.append(batches)
         return batches
 

@@ -9,6 +9,8 @@ from PIL import Image
 from torch.utils.data import TensorDataset, random_split
 
 from gosgd.trainers.data.sampling.samples import DatasetSource, TensorSource
+from gosgd.trainers.data.text.conversations import ConversationData, Conversations
+from gosgd.trainers.data.text.token_sequences import NextTokenConfig, NextTokenData
 from gosgd.trainers.data.training_digest import digests_differ, training_digest
 
 ROWS = torch.randn(100, 6, generator=torch.Generator().manual_seed(0))
@@ -74,3 +76,22 @@ def test_samples_in_memory_are_compared():
         return TensorSource(rows, torch.zeros(100))
 
     assert differ(lambda rank: ROWS[order(rank)], as_source) and not differ(lambda _: ROWS, as_source)
+
+
+def token_data(tokens):
+    return NextTokenData(NextTokenConfig.model_construct(context=8), tokens, tokens, 50)
+
+
+def chat_data(tokens):
+    index = np.array([(start, 10, 5) for start in range(0, len(tokens), 10)])
+    chats = Conversations(tokens, np.arange(len(tokens)) % 10 >= 5, index)
+    return ConversationData(chats, chats, context=8, vocab_size=50, batch_size=2, test_tokens=80)
+
+
+@pytest.mark.parametrize("length", [100, 200_000])
+@pytest.mark.parametrize("make", [token_data, chat_data])
+def test_texts_of_one_length_are_told_apart(make, length):
+    tokens = np.random.default_rng(0).integers(50, size=length).astype(np.uint16)
+    arrays = tokens, tokens.astype(np.uint32), np.roll(tokens, 10)
+    own, same, other = (json.loads(json.dumps(make(one).training_digest())) for one in arrays)
+    assert not digests_differ(own, same) and digests_differ(own, other)

@@ -46,6 +46,7 @@ from gosgd.trainers.data.sampling.sample_order import SamplerSpec, make_rng
 from gosgd.trainers.data.sampling.samples import DatasetSource, as_batch
 from gosgd.trainers.data.sampling.split_sampler import SplitSampler, iterate_with_own_rng
 from gosgd.trainers.data.summary_line import name_list
+from gosgd.trainers.data.training_digest import Digest, training_digest
 from gosgd.trainers.torch_settings.rng_state import preserve_rng_state, seed_cpu
 from gosgd.utils.errors import UserError
 
@@ -168,8 +169,9 @@ class LoaderData(Data):
             batches.job_epoch = batches.steps_per_epoch / reader.world_size
         return batches
 
-    def training_source(self) -> DatasetSource | None:
-        return indexed_source(self._train) if self._should_shard else None
+    def training_digest(self) -> Digest | None:
+        source = indexed_source(self._train) if self._should_shard else None
+        return None if source is None else training_digest(source)
 
     def test_size(self) -> int | None:
         return sequential_size(self._test)

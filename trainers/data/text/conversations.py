@@ -15,6 +15,7 @@ from gosgd.trainers.data.sampling.sample_order import SamplerSpec, sample_order
 from gosgd.trainers.data.summary_line import pluralize
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.token_sequences import Tokens
+from gosgd.trainers.data.training_digest import Digest, token_digest
 from gosgd.utils.errors import UserError
 
 _PAD_TO_MULTIPLE = 8
@@ -127,6 +128,10 @@ class ConversationData(Data):
 
     def train_size(self) -> int:
         return len(self._train)
+
+    def training_digest(self) -> Digest:
+        train = self._train
+        return token_digest(len(train), tokens=train.tokens, answers=train.answers, index=train.index)
 
     def subset(self, indices: npt.NDArray[np.int64]) -> ConversationData:
         data = copy.copy(self)

@@ -17,6 +17,7 @@ from gosgd.trainers.data.base import Batches, BatchWithPosition, Data, SplitConf
 from gosgd.trainers.data.batch import Batch, supports_pinned_memory, to_device
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
 from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec, sample_order
+from gosgd.trainers.data.training_digest import Digest, token_digest
 from gosgd.utils.errors import UserError
 
 Tokens = npt.NDArray[Any]
@@ -103,6 +104,9 @@ class NextTokenData(Data):
 
     def train_size(self) -> int:
         return (len(self._train) - 1) // self.shape[0] if self._subset_indices is None else len(self._subset_indices)
+
+    def training_digest(self) -> Digest:
+        return token_digest(self.train_size(), tokens=self._train)
 
     def subset(self, indices: npt.NDArray[np.int64]) -> NextTokenData:
         """Return a copy with only the given sequences, cut at fixed offsets so that workers' shards never overlap."""
