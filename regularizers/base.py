@@ -33,9 +33,10 @@ from gosgd.regularizers.layer_selection import (
     to_args_kwargs,
 )
 from gosgd.regularizers.module_hooks import ModuleHook
-from gosgd.regularizers.placement import activated_layers, choose_hook_points, describe_hook_point
+from gosgd.regularizers.placement import activated_layers, choose_hook_points, describe_hook_point, output_heads
 from gosgd.regularizers.recorder import Observation, Recorder
 from gosgd.utils.errors import UserError
+from gosgd.utils.stored_selection import selects_by_order
 
 RegularizedTensor = Literal["activation", "layer"]
 _TRACE_BATCH_SIZE = 2
@@ -137,7 +138,8 @@ class Regularizer(nn.Module):
         self._handles: list[ModuleHook] = []
         self._pass = ForwardPass()  # the pass that `losses` is currently called for
         self._recorder = Recorder(model, self._observe_safely)
-        if self._follows and example_inputs is not None:
+        needs_trace = self._follows or (self.options.layers is None and not selects_by_order())
+        if needs_trace and example_inputs is not None:
             # The example may not run here, for instance if the model needs a GPU. Then trace the first training batch.
             with contextlib.suppress(Exception):
                 self._flow = trace(model, *to_args_kwargs(example_inputs), _TRACE_BATCH_SIZE)
@@ -146,8 +148,9 @@ class Regularizer(nn.Module):
         except UserError:
             self._recorder.remove()
             raise
-        if self._follows and self._flow is None:
+        if needs_trace and self._flow is None:
             self._recorder.before_first_pass = self._trace_first_batch
+            self._recorder.needs_whole_model = self._follows
 
     # ---- Layer selection
 
@@ -156,19 +159,25 @@ class Regularizer(nn.Module):
         """Whether to regularize the input of the next activation function instead of the layer's direct output."""
         return self.options.at == "activation"
 
+    @property
+    def _observed_flow(self) -> ForwardTrace | None:
+        """The trace, if it has been made and may replace the order in which the model declares its layers."""
+        return None if selects_by_order() else self._flow
+
     def find(self, model: nn.Module) -> Layers:
         """Select the layers in the `layers` option, or by default every layer followed by an activation function.
 
-        With `at="layer"`, or before the model has been traced, the default is all layers except the classifier.
+        With `at="layer"`, or before the model has been traced, the default is all layers except the output heads.
         """
         find_candidates = adapter_aware_layers if self._follows else linear_layers
         if self.options.layers is not None:
             return named_layers(model, self.options.layers, find_candidates)
+        heads = None if (flow := self._observed_flow) is None else output_heads(model, flow)
         if not self._follows or self._flow is None:
-            return preactivation_layers(model, find_candidates)
+            return preactivation_layers(model, find_candidates, heads)
         if default_layers := activated_layers(model, self._flow):
             return default_layers
-        layers = preactivation_layers(model, find_candidates)
+        layers = preactivation_layers(model, find_candidates, heads)
         self._recorder.warn_once(
             "%s has found no activation function after any layer of %s, so it regularizes all layers before the"
             " classifier; select modules with the option `layers`",
@@ -195,7 +204,9 @@ class Regularizer(nn.Module):
         self._recorder.watch(self.layers, self._places, untraced_layers, includes_frozen=self._follows)
 
     def _trace_first_batch(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._flow = trace(self._recorder.model, args, kwargs)
+        # `at: layer` is also the way out for a model that cannot be traced.
+        with contextlib.nullcontext() if self._follows else contextlib.suppress(Exception):
+            self._flow = trace(self._recorder.model, args, kwargs)
         self._choose_layers()
 
     def _require_shapes(self, example_inputs: Any) -> None:

@@ -78,6 +78,8 @@ class TracedModuleCall:
     output: HookPoint
     normalized: HookPoint | None = None  # output of a normalization layer that directly follows
     activated: HookPoint | None = None  # input of the first activation function that follows
+    is_hidden: bool = False  # the layer's result goes on into a matrix product or a convolution
+    is_returned: bool = False  # it reaches the model's output without one
 
 
 ForwardTrace = dict[str, list[TracedModuleCall]]
@@ -96,6 +98,7 @@ class _TensorInfo:
     # If this tensor was computed elementwise from a single tensor x, the record of x. A hand-written GELU calls
     # tanh(c (x + 0.044715 x³)), and this link identifies x, rather than the input of tanh, as the pre-activation.
     argument: _TensorInfo | None = None
+    last_layers: frozenset[str] = frozenset()  # those that it was computed from since the last matrix product
 
 
 def activation_input(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor | None:
@@ -161,7 +164,7 @@ class _Tracer(TorchFunctionMode):
     def _record_output(self, name: str, module: nn.Module, output: Tensor, input_info: _TensorInfo | None) -> None:
         info = self._values.get(output) or _TensorInfo(None, 0, None)
         if name in self._layers:
-            info = _TensorInfo(None, info.depth + 1, 1)
+            info = _TensorInfo(None, info.depth + 1, 1, last_layers=frozenset([name]))
         if is_features_last(module, output):
             info.axis = output.dim() - 1
         point = self._hook_point(("output", name), output, info)
@@ -184,10 +187,23 @@ class _Tracer(TorchFunctionMode):
         if versions:
             op_name = _op_name(func)
             stops_tracking = preactivation is not None or bool(_FEATURE_MIXING_OPS.fullmatch(op_name))
+            last_layers = self.last_layers(operands)
+            if _FEATURE_MIXING_OPS.fullmatch(op_name) and not op_name.endswith("softmax"):
+                for call in self.calls_of(last_layers):
+                    call.is_hidden = True
+                last_layers = frozenset()
             for tensor in _tensor_leaves(args[0] if op_name == "setitem" else result):
                 if versions.get(id(tensor)) != tensor._version:  # skip operands that were returned unchanged
                     self._values[tensor] = self._propagate(tensor, op_name, operands, stops_tracking)
+                    self._values[tensor].last_layers = last_layers
         return result
+
+    def last_layers(self, values: Any) -> frozenset[str]:
+        tracked = [self._values[tensor] for tensor in _tensor_leaves(values) if tensor in self._values]
+        return frozenset(name for info in tracked for name in info.last_layers)
+
+    def calls_of(self, layers: frozenset[str]) -> Iterator[TracedModuleCall]:
+        return (self.flow[name][-1] for name in layers)
 
     def _record_activation(self, tensor: Tensor) -> None:
         info = self._values.get(tensor)
@@ -254,5 +270,7 @@ def _run_traced(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any])
                 hooks.enter_context(module.register_forward_pre_hook(partial(tracer.enter, name)))
                 hooks.enter_context(module.register_forward_hook(partial(tracer.leave, name)))
         with tracer:
-            model(*args, **kwargs)
+            outputs = model(*args, **kwargs)
+    for call in tracer.calls_of(tracer.last_layers(outputs)):
+        call.is_returned = True
     return tracer.flow

@@ -3,7 +3,7 @@
 Layers are named as in `model.named_modules()`, so a module that runs twice in a forward pass has only one name.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from itertools import chain
@@ -60,19 +60,30 @@ def is_head(layer: nn.Module) -> bool:
     return isinstance(layer, nn.Linear) or (isinstance(layer, _ConvNd) and set(layer.kernel_size) == {1})
 
 
-def _without_head(layers: Layers) -> Layers:
+def _without_heads(layers: Layers, heads: Collection[str] | None) -> Layers:
+    if heads is not None:  # an adapter's layers are inside the head
+        return {name: layer for name, layer in layers.items() if not any(_is_inside(name, head) for head in heads)}
     if layers and is_head(layers[next(reversed(layers))]):
         layers.popitem()
     return layers
 
 
-def preactivation_layers(model: nn.Module, among: Callable[[nn.Module], Layers] = linear_layers) -> Layers:
-    """Return the linear and convolution layers in order, excluding the classification head.
+def _is_inside(name: str, module: str) -> bool:
+    return module in ("", name) or name.startswith(f"{module}.")
+
+
+def preactivation_layers(
+    model: nn.Module, among: Callable[[nn.Module], Layers] = linear_layers, heads: Collection[str] | None = None
+) -> Layers:
+    """Return the linear and convolution layers in order, excluding the output heads.
+
+    Args:
+        heads: their names. Until a forward pass has shown them, the last declared layer stands in.
 
     Raises:
         UserError: the model has no such layer.
     """
-    layers = _without_head(among(model)) or _without_head(adapter_aware_layers(model))
+    layers = _without_heads(among(model), heads) or _without_heads(adapter_aware_layers(model), heads)
     if not layers:
         raise UserError(
             f"{type(model).__name__} has no linear or convolution layers before its classifier; select modules with"

@@ -16,6 +16,7 @@ from gosgd.regularizers.layer_selection import Layers, attribute_name, device_an
 from gosgd.regularizers.module_hooks import ModuleHook
 from gosgd.regularizers.mutual_information_critic import Critic, CriticTrainer, donsker_varadhan, split_joint_marginal
 from gosgd.regularizers.padding import broadcastable_mask
+from gosgd.regularizers.placement import last_called
 from gosgd.utils.errors import UserError
 from gosgd.utils.module_names import rename_for
 
@@ -118,7 +119,7 @@ class MutualInformation(Regularizer):
         layers = super().find(model)
         if self.options.layers is not None:
             return layers
-        last_name = next(reversed(layers))
+        last_name = last_called(layers, self._observed_flow or {}) or next(reversed(layers))
         return {last_name: layers[last_name]}
 
     @property

@@ -6,15 +6,29 @@ from torch import nn
 
 from gosgd.regularizers.data_flow import ForwardTrace, HookPoint, TracedModuleCall
 from gosgd.regularizers.layer_selection import Layers, adapter_aware_layers, is_head
+from gosgd.utils.stored_selection import selects_by_order
 
 
 def activated_layers(model: nn.Module, flow: ForwardTrace) -> Layers:
     """Return the layers that feed an activation function, excluding the logits even if a sigmoid follows them."""
-    layers = {name: layer for name, layer in adapter_aware_layers(model).items() if name in flow}
-    last_name = max(layers, key=lambda name: flow[name][-1].time, default=None)
-    if last_name is not None and is_head(layers[last_name]) and len(flow[last_name]) == 1:
-        del layers[last_name]
+    heads = output_heads(model, flow)
+    layers = {name: layer for name, layer in adapter_aware_layers(model).items() if name in flow and name not in heads}
     return {name: layer for name, layer in layers.items() if any(call.activated for call in flow[name])}
+
+
+def last_called(layers: Layers, flow: ForwardTrace) -> str | None:
+    return max((name for name in layers if name in flow), key=lambda name: flow[name][-1].time, default=None)
+
+
+def output_heads(model: nn.Module, flow: ForwardTrace) -> set[str]:
+    """Return the linear layers and 1x1 convolutions whose results leave the model without entering another layer."""
+    layers = {name: layer for name, layer in adapter_aware_layers(model).items() if name in flow}
+    last_name = last_called(layers, flow)  # the trace cannot look into every kind of output
+    heads = {name for name, layer in layers.items() if is_head(layer)}
+    if selects_by_order():
+        return {name for name in heads if name == last_name and len(flow[name]) == 1}
+    returned = {name for name in heads if name == last_name or flow[name][-1].is_returned}
+    return {name for name in returned if not any(call.is_hidden for call in flow[name])}
 
 
 def choose_hook_points(calls: Sequence[TracedModuleCall], at_activation: bool) -> list[HookPoint | None]:

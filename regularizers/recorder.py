@@ -52,6 +52,7 @@ class Recorder:
 
     Attributes:
         before_first_pass: one-time callback that gets the model's arguments before the first pass with gradients.
+        needs_whole_model: whether to warn if that callback is missed because only submodules are called.
         current: the record that hooks write to.
         only_last_pass: whether each pass outside `keep_passes` replaces the earlier ones.
         masks_all_layouts: whether a padding mask also applies to 1D convolutions and to REVE's pooling.
@@ -61,6 +62,7 @@ class Recorder:
         self.model = model
         self.padding = PaddingMaskTracker(model)
         self.before_first_pass: Callable[[tuple[Any, ...], dict[str, Any]], None] | None = None
+        self.needs_whole_model = True
         self.only_last_pass = False
         self.masks_all_layouts = True
         self._observe = observe
@@ -271,7 +273,7 @@ class Recorder:
                 " through the model: %s; select modules with the options `layers` and `at: layer`",
                 ", ".join(missed_layers),
             )
-        if passes and self.before_first_pass is not None:
+        if passes and self.before_first_pass is not None and self.needs_whole_model:
             self.warn_once(
                 "submodules were called instead of the whole model, so the regularizer sees the output of each layer"
                 " before any normalization that follows it; pass example_inputs, or at='layer'"

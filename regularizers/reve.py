@@ -23,6 +23,7 @@ from gosgd.regularizers.layer_selection import (
     named_layers,
 )
 from gosgd.regularizers.module_hooks import ModuleHook
+from gosgd.regularizers.placement import last_called
 from gosgd.regularizers.row_space import FactoredLinear, row_space
 from gosgd.utils.errors import UserError
 
@@ -115,7 +116,7 @@ class ReveConfig(RegularizerConfig):
     """Options of `reve`, which limits the entropy of the features that the classifier uses.
 
     Attributes:
-        layers: name of the classifier, if it is not the model's last linear layer or 1×1 convolution.
+        layers: name of the classifier, if it is not the linear layer or 1×1 convolution that runs last.
         at: has no effect, because REVE takes the input of the classifier.
         variance: variance σ² of the noise on the representation.
         draws: number of noise samples per input; S in the thesis.
@@ -160,6 +161,7 @@ class Reve(Regularizer):
     def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)
         (self._name,) = self.layers  # name of the classifier layer
+        self._recorder.before_first_pass = None  # `losses` checks the order of the calls without an extra pass
         self._batches = 0
         self._order_hooks: list[ModuleHook] = []  # used to verify that the classifier is called last
         if self.options.layers is None:
@@ -193,14 +195,14 @@ class Reve(Regularizer):
         return 2
 
     def find(self, model: nn.Module) -> Layers:
-        """Return the classification head: the layer named in the `layers` option, or else the last linear layer.
+        """Return the classification head: the layer named in the `layers` option, or else the last one of the trace.
 
         Raises:
             UserError: the model has no linear layer, or the options contain several layers.
         """
         has_layers_option = self.options.layers is not None
         layers = named_layers(model, self.options.layers or []) if has_layers_option else linear_layers(model)
-        name = next(reversed(layers), None)
+        name = last_called(layers, self._observed_flow or {}) or next(reversed(layers), None)
         if name is None or not is_head(layers[name]) or getattr(layers[name], "groups", 1) != 1:
             description = "no linear layer" if name is None else f"{name!r} ({type(layers[name]).__name__})"
             raise UserError(

@@ -21,7 +21,7 @@ from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.compression import rotated_sign
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
-from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
+from gosgd.gossip.methods.async_diloco.matrices import declared_matrices
 from gosgd.gossip.methods.async_diloco.packets import Header
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -93,7 +93,7 @@ def count_operations(network: str, options: dict[str, Any], workers: int, tokens
     """Return the work of one worker in a period, and the time that a GPU would need for it and for the steps."""
     flat = FlatParameters(NETWORKS[network].build())
     with mock.patch.object(rotated_sign, "_CPU_CHUNK_NUMEL", rotated_sign._GPU_CHUNK_NUMEL):
-        base = BaseWeights(flat.vector, flat.parameter_size, find_hidden_matrices(flat))
+        base = BaseWeights(flat.vector, flat.parameter_size, declared_matrices(flat))
     base._compression.skips_unrotated_groups = False
     flat.vector.normal_()
     header = Header(1 / workers, options["bits"], final=False)

@@ -110,6 +110,7 @@ class FlatParameters:
         local: glob patterns of parameters and buffers to exclude from the vector.
 
     Attributes:
+        modules: the modules, as a list.
         vector: the flat weights, shape [D]. It does not require gradients.
         dimension: number of elements D, including padding.
         parameter_size: number of leading elements that hold parameters, including padding. The buffers follow.
@@ -131,7 +132,7 @@ class FlatParameters:
 
     def __init__(self, model: nn.Module | Sequence[nn.Module], local: Sequence[str] = ()) -> None:
         self._local_patterns = local
-        self._modules = [model] if isinstance(model, nn.Module) else list(model)
+        self.modules = [model] if isinstance(model, nn.Module) else list(model)
         local_ids = self.local_ids()
         if not isinstance(model, nn.Module):
             model = model[0] if len(model) == 1 else nn.ModuleList(model)
@@ -234,7 +235,7 @@ class FlatParameters:
 
     def local_tensors(self) -> dict[str, Tensor]:
         """Return, by name, the tensors that the user's `local` glob patterns keep private to this worker."""
-        return local_tensors(self._modules, self._local_patterns)
+        return local_tensors(self.modules, self._local_patterns)
 
     def local_ids(self) -> set[int]:
         return set(map(id, self.local_tensors().values()))

@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.module_tracker import ModuleTracker
 
 from gosgd.gossip.weights.layer_graph import LayerGraph, Use, mark
+from gosgd.gossip.weights.sharded_replicas import reshard
 
 _log = logging.getLogger("gosgd")
 
@@ -93,8 +94,12 @@ class ForwardWatch:
         self.run(lambda: self._model(*args, **kwargs))
         return True
 
-    def run(self, forward: Callable[[], object]) -> None:
-        """Watch an extra pass. It changes no buffer and no random state, and stores no activations."""
+    def run(self, forward: Callable[[], object], frozen: Collection[Tensor] = ()) -> None:
+        """Watch an extra pass. It changes no buffer and no random state, and stores no activations.
+
+        Args:
+            frozen: weights that should be in its graph although they need no gradient.
+        """
         self.forget()
         self._known_modules.clear()
         self.has_seen_pass, self.is_complete = False, True
@@ -102,6 +107,8 @@ class ForwardWatch:
         gpus = {parameter.device for parameter in self._model.parameters() if parameter.is_cuda}
         try:
             self._model.eval()
+            for weight in frozen:
+                weight.requires_grad_()
             with (
                 torch.enable_grad(),
                 torch.random.fork_rng(list(gpus)),
@@ -112,8 +119,11 @@ class ForwardWatch:
         except Exception as error:  # the model may need a context, such as autocast, that only the loop provides
             self.forget()
             self.has_seen_pass = False
-            _log.info("the compiled model cannot be run eagerly to find its hidden layers: %s", error)
+            _log.info("the model cannot be run once more to find its hidden layers: %s", error)
         finally:
+            reshard(self._model)  # FSDP2 would keep the whole parameters for a backward pass
+            for weight in frozen:
+                weight.requires_grad_(False)
             for module, is_training in modes.items():
                 module.training = is_training
 

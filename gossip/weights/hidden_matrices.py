@@ -3,9 +3,9 @@
 The selection begins with what the modules declare, and each weight is decided by the first training step that uses it.
 """
 
-import contextlib
+import math
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
 from weakref import WeakSet
 
@@ -16,32 +16,24 @@ from torch.nn.parallel import DistributedDataParallel
 from gosgd.gossip.weights import declared_layers
 from gosgd.gossip.weights.declared_layers import CONVOLUTIONS, EMBEDDINGS, SEQUENCE_LAYERS, is_layer, own_parameters
 from gosgd.gossip.weights.forward_watch import ForwardWatch
-from gosgd.gossip.weights.sharded_replicas import is_sharded
 from gosgd.utils.errors import UserError
 from gosgd.utils.module_names import without_compile_wrappers
+from gosgd.utils.stored_selection import selects_by_order
 
-__all__ = ["HiddenMatrices", "observe_eagerly", "selection_of_run"]
+__all__ = ["HiddenMatrices", "observe_eagerly"]
 
-_OBSERVES_SINCE = 15
-"""The first version of the run directory whose jobs look at a forward pass."""
-_first_versions = [_OBSERVES_SINCE]
+_PATIENCE = 20
+"""The hooks wait this many steps for a layer's first use. Many models have a layer that never runs."""
 _watching: WeakSet[HiddenMatrices] = WeakSet()
 
 
-@contextlib.contextmanager
-def selection_of_run(first_version: int) -> Iterator[None]:
-    """Let all optimizers, including those that the user's code builds, select as they did when a stored run began."""
-    _first_versions.append(first_version)
-    try:
-        yield
-    finally:
-        _first_versions.pop()
+def observe_eagerly(model: nn.Module, forward: Callable[[], object], is_compiled: bool) -> None:
+    """Before the first step, decide the weights that the graph of a training step would not show.
 
-
-def observe_eagerly(model: nn.Module, forward: Callable[[], object]) -> None:
-    """Decide all weights of a model before it is compiled, so that it is compiled only once, without the hooks."""
+    These are the frozen ones, and all weights of a compiled model, which is then compiled without the hooks.
+    """
     for selection in [one for one in _watching if one.model is _unwrap(model)]:
-        selection.observe(forward)
+        selection.observe(forward, is_compiled)
 
 
 class HiddenMatrices:
@@ -49,7 +41,7 @@ class HiddenMatrices:
 
     Args:
         include, exclude: parameters that override the selection. `exclude` wins.
-        prefix: of the two options that name them, for messages.
+        prefix: of the two options that name them, for messages. None if processes may select differently.
 
     Attributes:
         selected: the weights, including frozen ones.
@@ -59,7 +51,7 @@ class HiddenMatrices:
         revision: counts the times that it has decided some.
     """
 
-    def __init__(self, model: nn.Module, include: set[Tensor], exclude: set[Tensor], prefix: str) -> None:
+    def __init__(self, model: nn.Module, include: set[Tensor], exclude: set[Tensor], prefix: str | None) -> None:
         self.model = model = _unwrap(model)
         self._prefix = prefix
         self.names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
@@ -67,13 +59,14 @@ class HiddenMatrices:
         self.kernels = _weights_of(model, CONVOLUTIONS)
         self.included = set(_matrices(include.intersection(self.names) - exclude))
         self._output_layer = declared_layers.output_layer(model)
-        self._is_sharded = any(map(is_sharded, self.names))  # FSDP2 expects a backward pass after each forward pass
         self._watch: ForwardWatch | None = None
-        self._awaited: set[Tensor] = set()
+        self._trained: set[Tensor] = set()  # the undecided weights that are worth watching
+        self._awaited: set[Tensor] = set()  # those of them that the hooks are there for
+        self._steps_left = math.inf
         self._observed: dict[Tensor, bool] = {}
         self.undecided: set[Tensor] = set()
         self.revision = 0
-        if _first_versions[-1] < _OBSERVES_SINCE:
+        if selects_by_order():
             self.selected = set(declared_layers.hidden_weights(model, include_frozen=True).values()) - exclude
         else:
             never = _weights_of(model, EMBEDDINGS) | declared_layers.output_embeddings(model) | exclude
@@ -114,51 +107,69 @@ class HiddenMatrices:
 
     def watch(self, trained: Collection[Tensor]) -> None:
         """Watch the forward passes until the roles of the `trained` tensors are known."""
-        self._awaited = {weight for weight in self.undecided if weight in trained and weight.requires_grad}
-        if self._awaited:
-            self._watch = ForwardWatch(self.model, self._layers, self._bare)
-            _watching.add(self)
-        else:
-            self.undecided.clear()
+        self._trained = self.undecided.intersection(trained)
+        _watching.add(self)
+        self._await({weight for weight in self._trained if weight.requires_grad}, _PATIENCE)
+
+    def close(self) -> None:
+        """Stop watching for good."""
+        self._trained = set()
+        _watching.discard(self)
+        self._remove_hooks()
 
     def keep(self, weights: Iterable[Tensor], selected: Collection[Tensor]) -> None:
         """Decide those of `weights` that are still undecided, as a checkpoint has stored them."""
         for weight in self.undecided.intersection(weights):
             self._decide(weight, weight in selected)
-        self._close_if_done()
+        self._remove_hooks_if_done()
 
-    def observe(self, forward: Callable[[], object]) -> None:
-        """Decide all weights from one extra pass."""
-        if (watch := self._watch) is not None and not self._is_sharded:
-            watch.run(forward)
+    def observe(self, forward: Callable[[], object], is_compiled: bool) -> None:
+        """See `observe_eagerly`."""
+        frozen = [weight for weight in self.undecided if not weight.requires_grad]
+        if not frozen and not (is_compiled and self._watch is not None):
+            return
+        watch = self._watch = self._watch or ForwardWatch(self.model, self._layers, self._bare)
+        watch.run(forward, frozen)
+        if is_compiled:
             self._finish_with(watch)
+        else:
+            self._read_uses(watch)
+            self._remove_hooks_if_done()
 
     def update(self) -> None:
-        """Decide the weights that have been used since the last call. Call this before each update of the weights.
+        """Decide the weights that have been used since the last call. Call this once in each step.
+
+        A weight whose first gradient comes while there are no hooks is decided in the next step that uses it.
 
         Raises:
             UserError: the processes that average their gradients could decide differently.
         """
         if (watch := self._watch) is None:
+            self._await({weight for weight in self._trained if weight.grad is not None}, math.inf)
             return
-        if not self._is_sharded and watch.repeat_compiled_pass():
+        if watch.repeat_compiled_pass():
             self._finish_with(watch)
             return
         self._read_uses(watch)
-        for weight in [one for one in self.names if one in self.undecided and one.grad is not None]:
-            if not watch.has_seen_pass:
-                break
+        for weight in [one for one in self._awaited if one.grad is not None] if watch.has_seen_pass else ():
             if (is_hidden := self._infer_unseen(weight, watch)) is None:
                 self._check_not_from_peer(weight)
             self._decide(weight, bool(is_hidden))
-        self._close_if_done()
+        self._steps_left -= 1
+        self._remove_hooks_if_done()
+
+    def _await(self, weights: set[Tensor], steps: float) -> None:
+        if weights:
+            self._awaited, self._steps_left = weights, steps
+            self._watch = ForwardWatch(self.model, self._layers, self._bare)
 
     def _finish_with(self, watch: ForwardWatch) -> None:
         """An extra pass is in evaluation mode, so it skips auxiliary heads."""
         self._read_uses(watch)
-        for weight in self.undecided & self._awaited if watch.has_seen_pass else ():
-            self._decide(weight, bool(self._infer_unseen(weight, watch)))
-        self._close()
+        for weight in list(self._awaited):
+            is_hidden = self._infer_unseen(weight, watch) if watch.has_seen_pass else self._is_declared_hidden(weight)
+            self._decide(weight, bool(is_hidden))
+        self._remove_hooks()
 
     def _read_uses(self, watch: ForwardWatch) -> None:
         for weight in self.undecided.intersection(watch.uses):
@@ -171,7 +182,11 @@ class HiddenMatrices:
         watch.forget()
 
     def _decide(self, weight: Tensor, is_hidden: bool) -> None:
-        self.undecided.discard(weight)
+        for weights in self.undecided, self._trained, self._awaited:
+            weights.discard(weight)
+        self._select(weight, is_hidden)
+
+    def _select(self, weight: Tensor, is_hidden: bool) -> None:
         (self.selected.add if is_hidden else self.selected.discard)(weight)
         self.revision += 1
 
@@ -191,7 +206,7 @@ class HiddenMatrices:
 
     def _check_not_from_peer(self, weight: Tensor) -> None:
         """In a single process, the gradient comes from outside the modules, as from a loss that applies the head."""
-        may_be_from_peer = dist.is_initialized() and dist.get_world_size() > 1
+        may_be_from_peer = self._prefix is not None and dist.is_initialized() and dist.get_world_size() > 1
         if may_be_from_peer and (weight not in self._output_layer or not all(self._observed.values())):
             raise UserError(
                 f"got a gradient for {self.names[weight]}, which no forward pass of this process has used, expected all"
@@ -199,17 +214,16 @@ class HiddenMatrices:
                 f" list it in `{self._prefix}include` if it is one, and else in `{self._prefix}exclude`"
             )
 
-    def _close_if_done(self) -> None:
-        if self._watch is not None and self.undecided.isdisjoint(self._awaited):
-            self._close()
+    def _remove_hooks_if_done(self) -> None:
+        if not self._awaited or self._steps_left <= 0:
+            self._remove_hooks()
 
-    def _close(self) -> None:
-        for weight in list(self.undecided):
-            self._decide(weight, self._is_declared_hidden(weight))
+    def _remove_hooks(self) -> None:
         if self._watch is not None:
             self._watch.close()
-        self._watch = None
-        _watching.discard(self)
+            self._watch, self._awaited = None, set()
+            for weight in self.undecided:
+                self._select(weight, self._is_declared_hidden(weight))
 
 
 def _unwrap(model: nn.Module) -> nn.Module:

@@ -19,8 +19,10 @@ from gosgd.regularizers.analysis.collect_activations import collect
 from gosgd.regularizers.analysis.information_plane import InformationPlane, plot_plane
 from gosgd.regularizers.analysis.neuron_modes import fit_modes, plot_modes
 from gosgd.regularizers.analysis.veca import veca
+from gosgd.regularizers.data_flow import ForwardTrace, trace
 from gosgd.regularizers.edm import edm_loss, group_means
 from gosgd.regularizers.layer_selection import Layers, linear_layers, named_layers, preactivation_layers, probe
+from gosgd.regularizers.placement import last_called, output_heads
 from gosgd.regularizers.row_space import row_space
 from gosgd.trainers.evaluation.completed_run import CompletedRun, load_completed_run, load_weight_history
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
@@ -62,8 +64,8 @@ def run(args: Namespace) -> int:
             f"{directory.path}: cannot analyze samples with several inputs, expected one input tensor per sample"
         )
     torch.set_num_threads(trained_run.run.train.threads)
-    layers = selected_layers(trained_run.model, args.layers)
     batches = list(first_batches(trained_run.data.test_batches(args.samples), args.samples))
+    layers = selected_layers(trained_run.model, args.layers, batches)
     out_dir = directory.path / "analysis"
     out_dir.mkdir(exist_ok=True)
     results: Metrics = {
@@ -104,11 +106,15 @@ def selected_analyses(names: str | None) -> list[str]:
     return analyses
 
 
-def selected_layers(model: nn.Module, patterns: str | None) -> Layers:
-    """Return the layers that match `--layers`; by default, all linear and convolution layers but the classifier."""
+def selected_layers(model: nn.Module, patterns: str | None, batches: Sequence[Batch]) -> Layers:
+    """Return the layers that match `--layers`; by default, all linear and convolution layers but the output heads."""
     if patterns is not None:
         return named_layers(model, [pattern.strip() for pattern in patterns.split(",")])
-    return preactivation_layers(model)
+    return preactivation_layers(model, heads=output_heads(model, _trace(model, batches)))
+
+
+def _trace(model: nn.Module, batches: Sequence[Batch]) -> ForwardTrace:
+    return trace(model, (batches[0][0],), {}, samples=2)
 
 
 def first_batches(batches: Iterator[Batch] | Any, samples: int) -> Iterator[Batch]:
@@ -123,7 +129,7 @@ def first_batches(batches: Iterator[Batch] | Any, samples: int) -> Iterator[Batc
 def projected_inputs(model: nn.Module, batches: Sequence[Batch]) -> Tensor | None:
     """Return the classifier's inputs projected onto the row space of its weights; None if it is not `nn.Linear`."""
     layers = linear_layers(model)
-    name = next(reversed(layers), "")
+    name = last_called(layers, _trace(model, batches)) or ""
     head = layers.get(name)
     if not isinstance(head, nn.Linear):
         return None

@@ -101,6 +101,7 @@ from gosgd.trainers.simulation import check_one_host, check_simulation, sized_op
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError, one_line
+from gosgd.utils.stored_selection import selection_of_run
 from gosgd.utils.usable_memory import allocated_memory
 
 _TESTS_MODELS_SINCE = 14
@@ -427,7 +428,8 @@ def make_plan(
     if encoding is None and resume != NOT_RESUMED:
         encoding = encoding_to_resume(run, directory)
     if components is None or encoding not in (None, components.data.encoding()):
-        components = build_components(loaded, uses_gpus, encoding, stored_config(directory))
+        with selection_of_run(directory.first_version()):
+            components = build_components(loaded, uses_gpus, encoding, stored_config(directory))
     method, exchange, data, model, flat, steps, *_ = components
     if resume != NOT_RESUMED:
         check_checkpoint_numel(directory.checkpoints, flat.dimension)

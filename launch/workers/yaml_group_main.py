@@ -7,7 +7,6 @@ from typing import NoReturn
 
 from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.hidden_matrices import selection_of_run
 from gosgd.launch.errors import DONE, FAILED_CHECK
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.workers.group_processes import run_in_group
@@ -17,6 +16,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import run_ddp_follower
 from gosgd.utils.checks import FailedCheckError
 from gosgd.utils.loader_signals import protect_loader_workers
+from gosgd.utils.stored_selection import selection_of_run
 
 
 def main(arguments: Sequence[str]) -> NoReturn:

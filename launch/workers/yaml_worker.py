@@ -14,7 +14,6 @@ from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.hidden_matrices import selection_of_run
 from gosgd.launch.diagnosis.reporter import Reporter
 from gosgd.launch.errors import (
     CHECKPOINT_FAILED,
@@ -40,6 +39,7 @@ from gosgd.utils.guarded_folders import FolderLostError
 from gosgd.utils.kill_timeouts import describe_early_kills
 from gosgd.utils.loader_signals import protect_loader_workers
 from gosgd.utils.safeguard import describe_error
+from gosgd.utils.stored_selection import selection_of_run
 from gosgd.utils.usable_processors import use_batch_scheduling
 
 _workers: list[BuiltinRunner | LoopRunner] = []

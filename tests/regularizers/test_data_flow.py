@@ -2,14 +2,16 @@
 
 import pytest
 import torch
+from support import architectures
 from support.regularizers import Keeper, assert_same_with_gradients, shade_formula, vcl_formula
 from torch import nn
 from torch.nn import functional
 
-from gosgd.regularizers import MeanSquare, Shade, VarianceConstancy
+from gosgd.regularizers import MeanSquare, MutualInformation, Reve, Shade, VarianceConstancy
 from gosgd.trainers import models
 from gosgd.trainers.models.layers import MaxMin
 from gosgd.trainers.models.wide_resnet import WideResNetConfig
+from gosgd.utils.stored_selection import selection_of_run
 
 TARGETS = torch.zeros(6)
 
@@ -79,6 +81,44 @@ def test_regularizer_captures_input_of_activation_function(form, has_example, ca
     resumed = Shade(Model(FORMS[form]), example_inputs=x if has_example else None)
     resumed.load_state_dict(shade.state_dict())
     torch.testing.assert_close(resumed.state_dict(), shade.state_dict())
+
+
+def backwards():
+    """Declares its layers in the reverse order of their calls, and has two heads that end in an activation function."""
+
+    def function(m, x):
+        features = m.second(m.first(x).relu()).relu()
+        return torch.cat([m.value(features).tanh(), m.policy(features).sigmoid()], 1)
+
+    layers = {name: architectures.linear() for name in ("policy", "value", "second", "first")}
+    return architectures.Model(function, **layers)
+
+
+@pytest.mark.parametrize("has_example", [True, False])
+@pytest.mark.parametrize(
+    ("at", "version", "expected"),
+    [
+        ("activation", 15, "first second"),
+        ("layer", 15, "first second"),
+        ("activation", 14, "first second value"),
+        ("layer", 14, "second value policy"),
+    ],
+)
+def test_heads_are_left_out_wherever_they_are_declared(at, version, expected, has_example):
+    model, x = backwards(), torch.randn(6, 8)
+    with selection_of_run(version):
+        shade = Shade(model, at=at, example_inputs=x if has_example else None)
+        model(x)
+        assert shade(TARGETS) > 0
+    assert set(shade.layers) == set(expected.split())
+
+
+def test_the_last_layers_are_those_that_run_last():
+    model, x = backwards(), torch.randn(6, 8)
+    assert list(MutualInformation(model, example_inputs=x).layers) == ["second"]
+    reve = Reve(model := architectures.head_first(), example_inputs=x)
+    model(x)
+    assert reve(TARGETS.long()).isfinite() and list(reve.layers) == ["head"]
 
 
 def test_feature_dimension_is_tracked_through_transpose():

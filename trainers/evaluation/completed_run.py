@@ -26,6 +26,7 @@ from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.rng_state import seed_cpu
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import NewerFormatError
+from gosgd.utils.stored_selection import selection_of_run
 
 
 @dataclass
@@ -120,7 +121,9 @@ def load_weight_history(completed: CompletedRun, directory: RunDirectory) -> lis
     run = completed.run
     model = build_initial_model(run, completed.data, torch.device("cpu"))
     state_by_step = {0: copy.deepcopy(model.state_dict())}  # a state dict may hold non-tensor values, hence deepcopy
-    flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizer_setup.build(run, model, completed.data))
+    with selection_of_run(directory.first_version()):
+        regularizers = regularizer_setup.build(run, model, completed.data)
+    flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizers)
     worker_folders = sorted(directory.checkpoints.glob("worker-*"), key=lambda path: path.name)
     for path in sorted(worker_folders[0].glob("step-*.safetensors")) if worker_folders else []:
         try:

@@ -11,7 +11,6 @@ import torch
 from gosgd.gossip.analysis.replay import Array, Replay, Trace, WeightsByRow, read_traces
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods import METHODS
-from gosgd.gossip.weights.hidden_matrices import selection_of_run
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
@@ -26,6 +25,7 @@ from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states
 from gosgd.utils.errors import UserError
+from gosgd.utils.stored_selection import selection_of_run
 
 
 def replay(directory: RunDirectory) -> Replay:

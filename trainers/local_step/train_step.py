@@ -55,6 +55,7 @@ from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.compile_with_fallback import check_compiler_cache, log_compilation_start
 from gosgd.utils.errors import UserError
 from gosgd.utils.module_names import rename_for
+from gosgd.utils.stored_selection import selection_of_run
 
 _log = logging.getLogger("gosgd")
 _MAX_SKIPPED_BATCHES = 1000
@@ -123,7 +124,7 @@ class LocalTrainer(TrainingState):
         )
         self._grad_accum_steps = batches_per_step(run)
         self._mean_seq_len: Tensor | None = None
-        self._is_compilation_pending = bool(run.train.compile)
+        self._is_first_pass = True
         self._reset_metrics()
         self.last_metrics: dict[str, float] = {}
         self.steps = step_count(run, batches)
@@ -234,11 +235,12 @@ class LocalTrainer(TrainingState):
             batch = batch_chunk(batch, self._shard.index, self._shard.count)
         if self.run.train.channels_last:
             batch = map_tensors(channels_last, batch)
-        if self._is_compilation_pending:
-            self._is_compilation_pending = False
+        if self._is_first_pass:
+            self._is_first_pass, is_compiled = False, bool(self.run.train.compile)
             with self._precision.forward():
-                observe_eagerly(self.bare_model, lambda: self.task.forward(self.bare_model, batch))
-            log_compilation_start("the model")
+                observe_eagerly(self.bare_model, lambda: self.task.forward(self.bare_model, batch), is_compiled)
+            if is_compiled:
+                log_compilation_start("the model")
         self._set_regularizer_masks(batch)
         with self.profile.range("forward"):
             with self._precision.forward(), contextlib.ExitStack() as contexts:
@@ -378,7 +380,8 @@ def rebuild_from_checkpoints(consensus: CheckpointConsensus, worker: int | None 
     for init_from in dict.fromkeys([None, run.train.init_from]):  # only frozen weights need it, and it may be gone
         train = run.train.model_copy(update={"init_from": init_from})
         model = build_initial_model(run.model_copy(update={"train": train}), data, torch.device("cpu"))
-        regularizers = regularizer_setup.build(run, model, data)
+        with selection_of_run(directory.first_version()):
+            regularizers = regularizer_setup.build(run, model, data)
         flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizers)
         for regularizer in regularizers:
             regularizer.remove()

@@ -100,6 +100,10 @@ class MuonAdamW(Optimizer):
         """Move parameters between Muon and AdamW as forward passes show their roles. Call this before any step."""
         self._groups = MuonGroups(self, selection, exclude)
 
+    def uses_muon(self, parameter: Tensor) -> bool:
+        """Return whether one of the model's parameters belongs in a group for Muon, also if it is frozen."""
+        return self._groups is not None and self._groups.uses_muon(parameter)
+
     def match_groups(self, state_dict: dict[str, Any]) -> None:
         """Assign the parameters to Muon and AdamW as in a saved state, so that it can be loaded."""
         if self._groups is not None:
@@ -269,6 +273,10 @@ class MuonConfig(AdamWConfig):
     def connect(self, optimizer: Optimizer, model: nn.Module) -> None:
         assert isinstance(optimizer, MuonAdamW)
         optimizer.follow(self._selection(model), self.exclude)
+
+    def role(self, optimizer: Optimizer, parameter: Tensor, saved_group: ParamGroup | None) -> ParamGroup:
+        assert isinstance(optimizer, MuonAdamW)
+        return {"muon": optimizer.uses_muon(parameter) if saved_group is None else saved_group.get("muon", False)}
 
     def _selection(self, model: nn.Module) -> HiddenMatrices:
         return HiddenMatrices.of_models([model], self.include, self.exclude, "optimizer.")[0]

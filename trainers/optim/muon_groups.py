@@ -52,7 +52,10 @@ class MuonGroups:
 
     @property
     def is_final(self) -> bool:
-        return not self._selection.undecided and self._revision == self._selection.revision
+        return self._selection.undecided.isdisjoint(self._twins) and self._revision == self._selection.revision
+
+    def uses_muon(self, weight: Tensor) -> bool:
+        return _uses_muon(self._selection, weight)
 
     def update(self, optimizer: Optimizer) -> None:
         """Follow the forward passes since the last step."""

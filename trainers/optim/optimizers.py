@@ -109,6 +109,10 @@ class OptimizerConfig(Config):
     def connect(self, optimizer: Optimizer, model: nn.Module) -> None:
         """Hook for an optimizer that has been built for a model. Does nothing by default."""
 
+    def role(self, optimizer: Optimizer, parameter: Tensor, saved_group: ParamGroup | None) -> ParamGroup:
+        """Return the options that an unfrozen parameter gets by its role in the model, or had in a checkpoint."""
+        return {}
+
 
 def _check_option_names(group: GroupOptions, valid_names: Iterable[str], prefix: str = "") -> None:
     for name in group.options():

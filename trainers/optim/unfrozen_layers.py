@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from gosgd.configs.component_registry import Custom
 from gosgd.trainers.optim import optimizers
-from gosgd.trainers.optim.optimizers import OptimizerConfig
+from gosgd.trainers.optim.optimizers import OptimizerConfig, ParamGroup
 from gosgd.utils.module_names import rename_for
 
 _NAMES = "unfrozen"
@@ -57,20 +57,25 @@ class UnfrozenLayers:
         for group in state.get("param_groups", []):
             saved_names = rename_for(self._absent, dict.fromkeys(group.get(_NAMES, [])))
             if names := [name for name in saved_names if name in self._absent]:
-                self._add(names)
+                self._add(names, group)
         for parameter in self._absent.values():  # `zero_grad` no longer reaches them
             parameter.grad = None
 
-    def _add(self, names: list[str]) -> None:
+    def _add(self, names: list[str], saved_group: ParamGroup | None = None) -> None:
         assert isinstance(self._config, OptimizerConfig)
         new = {self._absent.pop(name): name for name in names}
         trained = [parameter for name, parameter in self._model.named_parameters() if name not in self._absent]
         with _requiring_gradients(trained):  # some may be frozen again, or still frozen after a restart
             groups = optimizers.configured_groups(self._config, trained, self._model)
         for group in groups:
-            if parameters := [parameter for parameter in group["params"] if parameter in new]:
-                group.pop("selected", None)  # it also names parameters of other groups
-                self._optimizer.add_param_group(group | {"params": parameters, _NAMES: [*map(new.get, parameters)]})
+            group.pop("selected", None)  # it also names parameters of other groups
+            roles = {one: self._config.role(self._optimizer, one, saved_group) for one in group["params"] if one in new}
+            while roles:
+                role = next(iter(roles.values()))
+                parameters = [one for one, its_role in roles.items() if its_role == role]
+                roles = {one: its_role for one, its_role in roles.items() if its_role != role}
+                members = {"params": parameters, _NAMES: [*map(new.get, parameters)]}
+                self._optimizer.add_param_group(group | role | members)
                 self.group_options.append(optimizers.param_group_options(self._optimizer)[-1])
         optimizers.init_momentum_buffers(self._optimizer)
 

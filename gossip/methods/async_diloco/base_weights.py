@@ -53,6 +53,12 @@ class BaseWeights:
         self._block_chunks = [[*split_into_chunks(block.parameter_count, self._device)] for block in self.blocks]
         self._final_packet_counts = [0] * len(self.blocks)
 
+    def select(self, matrices: Sequence[Matrix]) -> None:
+        """Replace the matrices of the outer optimizer. The blocks stay, because all workers must have the same."""
+        parts = [*split_large_matrices(matrices, self.blocks[-1].parameters.stop)]
+        for step in self.outer_steps:
+            step.select(parts)
+
     def _empty_on_host(self, numel: int, dtype: torch.dtype) -> Tensor:
         return torch.empty(numel, dtype=dtype, device="cpu", pin_memory=self._device.type != "cpu")
 

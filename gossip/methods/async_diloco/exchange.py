@@ -26,8 +26,8 @@ from gosgd.gossip.communication.transports.transfer_progress import show_progres
 from gosgd.gossip.compression.rotated_sign import NUM_ROTATIONS
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
 from gosgd.gossip.methods.async_diloco.leaving import ShutdownProtocol
+from gosgd.gossip.methods.async_diloco.matrices import ObservedMatrices, declared_matrices
 from gosgd.gossip.methods.async_diloco.options import RECEIVE_BUFFERS, SEND_BUFFERS, AsyncDiLoCoConfig, slot_bytes
-from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import Header, round_bytes
 from gosgd.gossip.methods.async_diloco.pending_updates import PendingUpdates
 from gosgd.gossip.methods.async_diloco.period import BlockSchedule, PeriodController
@@ -38,6 +38,7 @@ from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.gossip.weights.orthogonal_updates import is_orthogonalized
 from gosgd.utils.errors import UserError
+from gosgd.utils.stored_selection import selects_by_order
 
 _FINGERPRINT_SALT = 0xD110C1
 """XORed into the model hash that workers compare on joining, so that another method or wire format is rejected."""
@@ -56,7 +57,7 @@ class AsyncDiLoCo(PeerExchange):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         flat = self.flat
-        weights = BaseWeights(flat.vector, flat.parameter_size, find_hidden_matrices(flat), flat.untrained.values())
+        weights = BaseWeights(flat.vector, flat.parameter_size, declared_matrices(flat), flat.untrained.values())
         self._base = SharedBase(flat, weights, self.transport, self._runtime.guard.watch.is_within_limit)
         self.pending = PendingUpdates(self._base, self.me.rank)
         self.delivery = self._base.delivery
@@ -69,6 +70,8 @@ class AsyncDiLoCo(PeerExchange):
             weights.blocks
         )  # averaging divisor per weight block: most workers since its last send
         self._had_global_weights = False
+        observes = self.options.orthogonalizes and not selects_by_order()
+        self._observed = ObservedMatrices(flat) if observes else None
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport, select_bootstrap_peer=False)
             self.transport.reads_remote_publications = self.options.evaluates_other_hosts
@@ -103,6 +106,13 @@ class AsyncDiLoCo(PeerExchange):
         for optimizer in self._runtime.added.tensors.optimizers:
             if is_orthogonalized(optimizer) or any("muon" in cls.__name__.lower() for cls in type(optimizer).__mro__):
                 self.options = self.options.preferring_plain_rule()
+        if not self.options.orthogonalizes:
+            self._stop_observing()
+
+    def _stop_observing(self) -> None:
+        if self._observed is not None:
+            self._observed.close()
+        self._observed = None
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         raise UserError("async_diloco cannot record a trace, because compressed updates cannot be replayed")
@@ -114,7 +124,7 @@ class AsyncDiLoCo(PeerExchange):
         self._avoid_orthogonalizing_twice()  # a script may call `gosgd.orthogonalize` after `attach`
         received_weights = super().start(steps, interrupted)
         self._workers = [self._count_workers()] * len(self._workers)
-        if self.options.orthogonalizes and not self._orthogonalizes and find_hidden_matrices(self.flat):
+        if self.options.orthogonalizes and not self._orthogonalizes and declared_matrices(self.flat):
             log.warning(
                 "async_diloco with one worker takes no outer steps, so unlike a larger job it does not orthogonalize;"
                 " for a fair baseline, set train.orthogonalize or exchange.orthogonalize to true"
@@ -134,6 +144,8 @@ class AsyncDiLoCo(PeerExchange):
     def step(self) -> None:
         """Send outer updates for the weight blocks scheduled for this step, and apply the peers' updates."""
         self.count_step()
+        if self._observed is not None and (matrices := self._observed.after_step()) is not None:
+            self._base.weights.select(matrices)
         self._base.backend.wait_for_last_step()  # if the CPU ran ahead, updates would queue behind many GPU steps
         self._period_controller.after_step(self.job.clock.now(), self.options.shortest_period)
         num_workers = self._count_workers()
@@ -301,6 +313,7 @@ class AsyncDiLoCo(PeerExchange):
         return self.status.state == State.JOINING and self._had_global_weights
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        self._stop_observing()
         with self._showing_last_updates() if self.job.hosts and not self._closed else contextlib.nullcontext():
             return super().leave(timeout_s, stay)
 

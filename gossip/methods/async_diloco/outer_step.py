@@ -22,8 +22,6 @@ from torch import Tensor
 
 from gosgd.gossip.methods.async_diloco.host_vector import HostVector
 from gosgd.gossip.methods.async_diloco.packets import Matrix
-from gosgd.gossip.weights.declared_layers import hidden_weights
-from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.orthogonalization import make_orthogonal
 
 
@@ -34,18 +32,6 @@ class OuterRule(NamedTuple):
     momentum: float = 0.0
     error_feedback: float = 1.0
     orthogonalize: bool = False
-
-
-def find_hidden_matrices(flat: FlatParameters) -> list[Matrix]:
-    """Locate the hidden-layer weight matrices in a model's flat vector.
-
-    Convolution kernels are flattened after their first dimension. `channels_last` only permutes the columns, which does
-    not affect the result. With sharding, each process treats its local rows as a separate matrix.
-    """
-    hidden_names = hidden_weights(flat.model)
-    layout = zip(flat.parameter_starts, flat.parameter_shapes.items(), strict=True)
-    matrices = [Matrix(start, shape[0], shape[1:].numel()) for start, (name, shape) in layout if name in hidden_names]
-    return [matrix for matrix in matrices if min(matrix.rows, matrix.columns) > 1]
 
 
 class OuterStep:
@@ -63,10 +49,18 @@ class OuterStep:
         self._start, self._untrained = block.start, untrained
         self._length = block.stop - block.start
         self._device = device
-        block_matrices = [matrix for matrix in matrices if block.start <= matrix.start < block.stop]
-        self._matrices = [matrix._replace(start=matrix.start - block.start) for matrix in block_matrices]
+        self.select(matrices)
         # With orthogonalization, one buffer holds both the matrices' momentum and the other tensors' error feedback.
         self._host_states = [HostVector(self._length, device)]
+
+    def select(self, matrices: Sequence[Matrix]) -> None:
+        """Orthogonalize these matrices from now on. Of one that the block cuts, take the whole rows inside it."""
+        self._matrices = []
+        for start, rows, columns in matrices:
+            offset = start - self._start
+            first, stop = max(0, -(offset // columns)), min(rows, (self._length - offset) // columns)
+            if first < stop:
+                self._matrices.append(Matrix(offset + first * columns, stop - first, columns))
 
     @contextlib.contextmanager
     def applied_to(self, values: Tensor, rule: OuterRule, retained_fraction: float) -> Iterator[None]:

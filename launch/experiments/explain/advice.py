@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 import yaml
 
 from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
-from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
+from gosgd.gossip.methods.async_diloco.matrices import declared_matrices
 from gosgd.launch.jobs.prediction.dry_run import DryRun
 from gosgd.trainers.models.pretrained import PretrainedConfig
 
@@ -104,7 +104,7 @@ def orthogonalization_steps(dry_run: DryRun, has_model: bool, step_s: float) -> 
     """
     run, flat = dry_run.run, dry_run.flat
     is_fine_tuning = isinstance(run.model, PretrainedConfig) or run.train.init_from is not None
-    if run.train.shard > 1 or is_fine_tuning or (has_model and not find_hidden_matrices(flat)):
+    if run.train.shard > 1 or is_fine_tuning or (has_model and not declared_matrices(flat)):
         return None
     parameters = dry_run.simulated_bytes(flat.vector.nbytes) / flat.vector.element_size()
     width = 2 * math.pow(parameters, 1 / 3)  # that of a transformer which is about 100 times as wide as it is deep

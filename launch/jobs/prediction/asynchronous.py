@@ -13,8 +13,8 @@ from gosgd.gossip.communication_matrices import (
     Copy,
     PushAccumulator,
 )
+from gosgd.gossip.methods.async_diloco.matrices import declared_matrices
 from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
-from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import base_dtype, split_into_blocks, split_large_matrices
 from gosgd.gossip.methods.async_diloco.period import MAX_TWO_BIT_PERIOD, target_utilization
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, assumed_message_cost_s, best_rho, split_rate
@@ -155,7 +155,7 @@ def async_diloco(dry_run: DryRun, options: AsyncDiLoCoConfig) -> StepCost:
 def packet_bytes(dry_run: DryRun, bits: int) -> list[float]:
     """Return the simulated size of each packet of `async_diloco`."""
     flat = dry_run.flat
-    matrices = [*split_large_matrices(find_hidden_matrices(flat), flat.parameter_size)]
+    matrices = [*split_large_matrices(declared_matrices(flat), flat.parameter_size)]
     blocks = split_into_blocks(flat.parameter_size, flat.dimension - flat.parameter_size, matrices)
     return [float(dry_run.simulated_bytes(block.packet_bytes(bits, base_dtype(flat.vector.dtype)))) for block in blocks]
 

@@ -15,10 +15,11 @@ from torch.testing import assert_close
 from torch.utils._pytree import tree_leaves
 
 import gosgd
+from gosgd.gossip.methods.async_diloco import outer_step
 from gosgd.gossip.weights import orthogonal_updates, orthogonalization
-from gosgd.gossip.weights.hidden_matrices import selection_of_run
 from gosgd.trainers import models
 from gosgd.utils.errors import UserError
+from gosgd.utils.stored_selection import selection_of_run
 
 
 def backward(model, batch=None):
@@ -159,6 +160,48 @@ def test_layers_are_decided_when_they_first_run_and_the_hooks_then_go():
         scheduler.step()
     assert muon_names(model, optimizer) == {"body.weight", "neck.weight"}
     assert not any(module._forward_hooks or module._forward_pre_hooks for module in model.modules())
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_the_hooks_wait_only_briefly_for_a_layer_and_return_when_it_trains(is_frozen):
+    model = tasks()
+    for layer in model.second_head, model.neck:
+        layer.requires_grad_(not is_frozen)
+    gosgd.orthogonalize(model, optimizer := torch.optim.SGD(model.parameters(), 0.001))
+    for task, steps in (0, 20), (1, 2):
+        for _ in range(steps):
+            backward(model, task)
+            optimizer.step()
+        assert not any(module._forward_hooks for module in model.modules())
+        model.requires_grad_()
+    assert orthogonal_updates.orthogonal_share([optimizer]) == 2 * 64 / sum(map(torch.numel, model.parameters()))
+
+
+@pytest.mark.parametrize(
+    ("name", "version", "shapes"),
+    [
+        ("head_first", 15, [(8, 8), (8, 8)]),
+        ("head_first", 14, [(3, 8), (8, 8)]),
+        ("experts", 15, [(8, 3), *3 * [(8, 6)], *3 * [(6, 8)], (8, 8)]),
+    ],
+)
+def test_async_diloco_orthogonalizes_the_hidden_matrices(name, version, shapes, monkeypatch):
+    seen = []
+
+    def record(updates):
+        seen.append(updates.shape[1:])
+        orthogonalization.make_orthogonal(updates)
+
+    monkeypatch.setattr(outer_step, "make_orthogonal", record)
+    model = seeded(PLAIN[name][0])
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    with selection_of_run(version):
+        exchange = gosgd.attach(model, optimizer, method="async_diloco", orthogonalize=True, period=1)
+    backward(model)
+    optimizer.step()
+    first_step = seen.copy()
+    exchange.close()
+    assert first_step == shapes
 
 
 def test_a_gradient_that_only_another_process_can_explain_stops_the_job():

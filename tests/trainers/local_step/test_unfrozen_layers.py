@@ -5,6 +5,7 @@ import copy
 import pytest
 import torch
 from safetensors.torch import load_file
+from support.architectures import Model, linear, seeded
 from support.simulated_jobs import outcome, train
 from test_precision import Same
 from torch import nn
@@ -84,3 +85,27 @@ def test_balanced_sync_trains_the_layer_as_with_a_custom_optimizer(tmp_path, mon
     train("custom", *options)
     train("built_in", *options, "optimizer={name: sgd, lr: 0.05, schedule: {name: cosine}}")
     torch.testing.assert_close(outcome("built_in")[0], outcome("custom")[0], rtol=0, atol=1e-5)
+
+
+def test_muon_finds_the_roles_of_layers_that_are_unfrozen_later():
+    def make():
+        model = seeded(two_heads_first).requires_grad_(False)
+        model.first.requires_grad_()
+        run = load("digits", ["train.steps=8", "optimizer={name: muon}"], RunConfig).config
+        return LocalTrainer(run, model, model, Same(torch.randn(6, 8), torch.arange(6) % 3), torch.device("cpu"))
+
+    def two_heads_first():
+        def function(m, x):
+            features = m.first(m.stem(x @ m.bare).tanh()).tanh()
+            return m.head(features) + m.other_head(features)
+
+        return Model(function, head=linear(3), other_head=linear(3), bare=(8, 8), first=linear(), stem=linear())
+
+    local, resumed = make(), make()
+    local.step(0)
+    local.bare_model.requires_grad_()
+    local.step(1)
+    resumed.load_state_dict(copy.deepcopy(local.state_dict()))
+    for one in local, resumed:
+        states = {name: one.optimizer.state[weight] for name, weight in one.bare_model.named_parameters()}
+        assert {name for name in states if "momentum_buffer" in states[name]} == {"bare", "first.weight", "stem.weight"}

@@ -137,6 +137,7 @@ ALL_WEIGHTS = 2 * (8 * 8 + 8) + 8 * 3 + 3
         nightly("optimizer.name=muon train.orthogonalize=false train.shard=2", 128),
         nightly("optimizer='{name: muon, groups: [{match: a.*, lr: 0.1}]}' train.replicate=2", 128),
         nightly("train.compile=true", 128),
+        nightly("optimizer.name=muon train.orthogonalize=false train.shard=2 train.compile=true", 128),
     ],
 )
 def test_summary_gives_the_share_of_a_model_whose_head_is_declared_first(settings, covered):

@@ -34,7 +34,6 @@ from gosgd.gossip.communication.network import LOOPBACK, bind_gloo, bind_nccl
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.communication.transports.cuda_ipc import use_host_memory
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.hidden_matrices import selection_of_run
 from gosgd.launch.diagnosis.tracebacks import format_user_frames, format_user_traceback
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, print_message
 from gosgd.launch.process_setup import exit_on_signals
@@ -44,6 +43,7 @@ from gosgd.launch.workers.group_processes import group_processes, run_in_group
 from gosgd.launch.workers.worker_main import run_as_worker
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
+from gosgd.utils.stored_selection import selection_of_run
 
 _UNSYNCHRONIZED_TIMEOUT_S = 10.0
 """How long a script may take optimizer steps before it sets up synchronization, e.g. for a learning rate finder."""

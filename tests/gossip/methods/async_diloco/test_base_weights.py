@@ -14,7 +14,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from gosgd.gossip.compression import rotated_sign
 from gosgd.gossip.methods.async_diloco import host_vector
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
-from gosgd.gossip.methods.async_diloco.outer_step import OuterRule, find_hidden_matrices
+from gosgd.gossip.methods.async_diloco.matrices import declared_matrices
+from gosgd.gossip.methods.async_diloco.outer_step import OuterRule, OuterStep
 from gosgd.gossip.methods.async_diloco.packets import (
     Header,
     Matrix,
@@ -24,6 +25,7 @@ from gosgd.gossip.methods.async_diloco.packets import (
 )
 from gosgd.gossip.methods.async_diloco.period import BlockSchedule
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.orthogonalization import make_orthogonal
 
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 PARAMETERS = 9 * 4096 + 80
@@ -162,9 +164,18 @@ def test_orthogonalization_selects_conv_and_lora_weights_but_not_embedding_or_he
         "output": nn.Linear(4, 4),
     }
     flat = FlatParameters(nn.ModuleDict(layers))
-    kernel, lora = (matrix.of(flat.vector) for matrix in find_hidden_matrices(flat))
+    kernel, lora = (matrix.of(flat.vector) for matrix in declared_matrices(flat))
     assert torch.equal(kernel, layers["kernel"].weight.permute(0, 2, 3, 1).flatten(1))
     assert torch.equal(lora, layers["lora_A"].weight)
+
+
+def test_a_block_orthogonalizes_the_whole_rows_that_it_has_of_a_matrix():
+    values = random_vector(1)[:100]
+    expected = values.clone()
+    make_orthogonal(expected[5:95].view(1, 9, 10))
+    step = OuterStep(slice(25, 125), [Matrix(0, 20, 10)], values.device)
+    with step.applied_to(values, OuterRule(orthogonalize=True), 1.0):
+        assert torch.equal(values, expected)
 
 
 @pytest.mark.parametrize("size", [0.0, 1e-15, 1e12])
