@@ -94,7 +94,9 @@ def cost(name: str, batch: int | None, steps: int) -> dict[str, Any]:
     model = network.build()
     flat = FlatParameters(model)
     watch = DivergenceMonitor(flat, Shard())
-    train = (lambda: None) if batch is None else Loop(model, network.shape, seed=0, batch=batch).step
+    train: Callable[[], object] = (
+        (lambda: None) if batch is None else Loop(model, network.shape, seed=0, batch=batch).step
+    )
     messages = Messages(flat, "float32")
     copy = partial(torch.zeros_like(flat.vector).copy_, flat.vector)
     writes: dict[str, Callable[[], object]] = {"unchecked": copy, "checked": messages.write}
