@@ -87,7 +87,8 @@ class TorchrunMembership(HostMembership):
         Raises:
             RunFailedError: a local process did not start, or torchrun's store is unreachable.
         """
-        if self._shm_dir is not None:  # all workers restart, and torchrun's other processes only wait for this one
+        if self._shm_dir is not None and len(self.ranks) == self._plan.workers:
+            # All workers restart. torchrun's other processes only wait for this one, and need no shared memory.
             self._existing_shm_dir = None
             return super().enter()
         job = self._torchrun_job

@@ -1,6 +1,6 @@
 """Entry point of the parameter server: `server_main RUN_DIRECTORY SHM_DIRECTORY [SNAPSHOTS]`.
 
-Started by the launcher, or under torchrun by worker 0.
+Started by the launcher, or by worker 0 if the job has none.
 """
 
 import os
