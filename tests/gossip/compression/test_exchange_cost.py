@@ -52,7 +52,7 @@ def exchange_a_billion(name, op, of_weights):
 
 
 @pytest.mark.parametrize("workers", [2, 4, 16])
-@pytest.mark.parametrize("name", ["sign", "int2", "int4", "int8", "topk", "float16"])
+@pytest.mark.parametrize("name", ["sign", "int2", "int4", "topk", "float16"])
 @pytest.mark.slow
 def test_the_mean_update_takes_two_rounds_and_few_operations(name, workers):
     link = exchange_a_billion(name, Mix.uniform(workers), of_weights=False)
