@@ -43,6 +43,7 @@ class ProbedJob:
             "train": {"steps": STEPS},
             "run": {"workers": workers, "log_every": 20, "eval_every": 45, "eval_local": True, "tensorboard": False},
         }
+        config["run"]["allow"] = ["loaded_weights"]  # the probe moves the workers apart on purpose
         Path("job.yaml").write_text(json.dumps(config))
         assert main(["train", "job.yaml", "run.dir=run", "run.restarts=0"]) == 0
         self.records = [read_records(rank) for rank in range(workers)]

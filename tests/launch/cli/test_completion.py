@@ -78,7 +78,7 @@ def test_config_keys_have_type_default_and_description():
 
 def test_the_type_and_range_of_a_key_are_described_in_words():
     kinds = {key.name: key.kind for config in (Train, CnnConfig, TableConfig, Shade.Options) for key in keys(config)}
-    assert kinds["steps"] == "integer ≥1"
+    assert kinds["steps"] == f"integer ≥1, ≤{10**15}"
     assert kinds["compile"] == "true, false, reduce-overhead"
     assert kinds["filters"] == "list of integers ≥1"
     assert kinds["layers"] == "list of text"
