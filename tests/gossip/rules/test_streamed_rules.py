@@ -258,7 +258,7 @@ class Wrapping(gosgd.DiLoCo):
 def test_a_subclass_may_wrap_mix(team):
     options = {"schedule": "complete", "tau": 2, "rule": Wrapping}
     history = team("matrix", 2, options, worker=StreamedWorker).ask("train", 4)
-    np.testing.assert_allclose(history, expected_history(2, 4, 1, tau=2), atol=1e-12)
+    np.testing.assert_allclose(history, expected_history(2, 4, 1, tau=2, outer_momentum=0.9), atol=1e-12)
     with pytest.raises(ValueError, match="expected a rule whose class sets blockwise = True"):
         gosgd.MatrixExchange.Options.of(**options, blocks=2).check(2)
 

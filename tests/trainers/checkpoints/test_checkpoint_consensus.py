@@ -52,7 +52,10 @@ def train_workers(*overrides):
             [SIMULATED, "model.dtype=bfloat16", "run.allow=low_precision_weights", "train.channels_last=true"],
             id="bf16",
         ),
-        pytest.param([SIMULATED, "model.head_dtype=float64", "train.channels_last=true"], id="mixed"),
+        pytest.param(
+            [SIMULATED, "model.head_dtype=float64", "run.allow=unexchanged_tensors", "train.channels_last=true"],
+            id="mixed",
+        ),
         pytest.param([SIMULATED, "regularizers=[{name: reve}]"], id="regularizer"),
         pytest.param(["train.shard=2", "run.workers=2"], id="sharded"),
     ],
