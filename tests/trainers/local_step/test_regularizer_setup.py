@@ -83,7 +83,10 @@ def test_invalid_regularizer_class_is_rejected(tmp_path, written, said):
 
 @pytest.mark.parametrize(
     ("at", "seen"),
-    [("activation", "8 units, the output of head.hidden1.normalization (BatchNorm1d)"), ("layer", "its own output")],
+    [
+        ("activation", "8 units, the output of head.hidden1.normalization (BatchNorm1d)"),
+        ("layer", "8 units, its own output"),
+    ],
 )
 def test_custom_regularizer_without_options_class_hooks_configured_layer_or_activation(tmp_path, capsys, at, seen):
     (tmp_path / "run.yaml").write_text(RUN + f"regularizers: [{{name: '{__name__}:Narrow', at: {at}}}]")

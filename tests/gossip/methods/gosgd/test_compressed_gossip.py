@@ -415,7 +415,7 @@ def test_batches_of_small_blocks_give_the_weights_of_single_messages(dtype, monk
     batched = weights_after_mixed_messages(dtype)
     assert max(sizes) >= 4
     sizes.clear()
-    monkeypatch.setattr(modulo_batches, "CPU_CHUNK_GROUPS", 1)
+    monkeypatch.setattr(modulo_batches, "_BATCH_GROUPS", 1)
     single = weights_after_mixed_messages(dtype)
     assert not sizes
     assert ((batched - single).abs() < 1e-6).double().mean() > 0.99  # rounding may flip a code
