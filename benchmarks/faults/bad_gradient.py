@@ -100,8 +100,9 @@ def cost(name: str, batch: int | None, steps: int) -> dict[str, Any]:
     messages = Messages(flat, "float32")
     copy = partial(torch.zeros_like(flat.vector).copy_, flat.vector)
     writes: dict[str, Callable[[], object]] = {"unchecked": copy, "checked": messages.write}
-    for operation in (train, *writes.values(), partial(watch.after_step, 1)):
+    for operation in (train, *writes.values()):
         operation()
+    watch.after_step(1)
     step_s = []
     watch_s = []
     write_s: dict[str, list[float]] = {kind: [] for kind in writes}

@@ -80,6 +80,7 @@ class StreamedWorker(Learner):
         """Add Gaussian updates to the parameters instead of training. Return the sum of the updates."""
         if not self.exchange.steps:
             self.start()
+        self.exchange.job.checks.allow(["loaded_weights"])  # these writes stand for training
         updates = size * np.random.default_rng([seed, self.rank]).normal(size=(steps, len(self.weights())))
         updates[:, -BUFFERS:] = 0
         for update in updates:
