@@ -7,6 +7,8 @@ _CPU_CHUNK_SIZE = 1 << 16
 """CPU chunk size in elements, small enough that a chunk stays in the core's cache between passes."""
 _GPU_CHUNK_SIZE = 1 << 21
 """GPU chunk size in elements. Smaller chunks need more kernel launches, and larger chunks need more memory."""
+_CACHED_NUMEL = 1 << 22
+"""A vector up to this size is still in a CPU's cache for a second pass, so chunks would only add calls."""
 
 
 def conversion_chunk_size(vector: Tensor) -> int:
@@ -34,7 +36,7 @@ def sum_of_squares(vector: Tensor) -> Tensor:
 
 def copy_and_measure(vector: Tensor, target: Tensor) -> Tensor:
     """Copy a vector and return its sum of squares. A CPU reads each chunk from memory only once."""
-    if not vector.is_cpu or len(vector) <= _CPU_CHUNK_SIZE:
+    if not vector.is_cpu or len(vector) <= _CACHED_NUMEL:
         target.copy_(vector)
         return sum_of_squares(vector)
     squares = []

@@ -58,8 +58,9 @@ def test_float16_message_is_lossless_for_float16_model():
     assert torch.equal(model.weight, before)
 
 
-@pytest.mark.parametrize("compress", [None, "int8"])
-def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(compress):
+@pytest.mark.parametrize(("compress", "cached_numel"), [(None, 1), (None, 1 << 22), ("int8", 1)])
+def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(compress, cached_numel, monkeypatch):
+    monkeypatch.setattr("gosgd.gossip.weights.vector_copies._CACHED_NUMEL", cached_numel)
     model = nn.Linear(300, 300)
     model.register_buffer("variance", torch.full((100,), 1e9))
     flat = FlatParameters(model)
