@@ -40,7 +40,10 @@ def _section(path: Path) -> str:
 
 def filled(folder: Path) -> str:
     """Return the page with a section for each result in `folder`."""
-    sections = "\n\n".join(map(_section, sorted(folder.glob("*.json")))) or "No result is stored: gosgd has not run on a real GPU."
+    sections = (
+        "\n\n".join(map(_section, sorted(folder.glob("*.json"))))
+        or "No result is stored: gosgd has not run on a real GPU."
+    )
     return report.filled(PAGE.read_text(), lambda name: sections)
 
 

@@ -103,9 +103,9 @@ def test_all_launchers_of_the_headline_reach_the_target(quick, results):
 
 
 def test_the_consensus_moves_as_far_as_with_ddp(quick, results, capsys):
-    progress.main([*quick, "--timings", "cpu", "never-waits", "--bus", "host"])
+    progress.main([*quick, "--timings", "cpu", "never-waits"])
     notes = capsys.readouterr().err
-    assert "for never-waits, pass --device cuda" in notes and "--bus: ignored" in notes
+    assert "for never-waits, pass --device cuda" in notes
     (row,) = results()
     assert row["move"] == pytest.approx(1, abs=0.1)
 

@@ -24,6 +24,8 @@ EXCHANGES = {name: variant.exchange for name, variant in VARIANTS.items()} | {
     "central_variable": {"method": "matrix", "schedule": "test_loaded_weights:elastic"},
 }
 del EXCHANGES["fully_sync"], EXCHANGES["balanced_sync"]  # they exchange only gradients
+ROUNDING = {"compress_float16": 2**-9, "compress_bfloat16": 2**-6, "compress_int8": 4 / 126}
+"""The step of the formats that round the weights themselves, for weights below 4."""
 REJECT_LOADS = ("p2p", "async_diloco")
 IN_CI = ("streaming_diloco", "streamed_persyn", "scaffold", "easgd", "downpour", "gosgd", "async_diloco")
 
@@ -72,7 +74,7 @@ def test_loaded_weights_stay_loaded(start, subtests, name, load, workers):
             # A compressor spreads the quantization error of the other tensors' updates, about 0.1, over the whole
             # block.
             shares_noise = load == "load_head" and any(word in str(EXCHANGES[name]) for word in ("compress", "Choco"))
-            assert distance(models, loaded(1)) < (0.3 if shares_noise else 1e-4)
+            assert distance(models, loaded(1)) < (0.3 if shares_noise else ROUNDING.get(name, 1e-4))
             assert not any(team.ask("warnings"))
     team.ask("train", 12)
     team.ask(load, 2)

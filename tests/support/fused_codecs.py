@@ -106,9 +106,8 @@ def check_agreement(device, name, dtype, sizes, start):
         if "modulo" not in name and dtype == torch.float32:
             assert torch.equal(*decoded), "synchronous workers need the same bits"
         errors.append(rms(decoded[0].double() - sent.double()))
-    assert errors[1] == pytest.approx(
-        errors[0], rel=0.02, abs=max(1e-9, 0.01 * torch.finfo(torch.bfloat16 if name == "int2" else dtype).eps)
-    )
+    rounding = torch.finfo(torch.bfloat16 if name == "int2" else dtype).eps * rms(sent)  # of a scale or a weight
+    assert errors[1] == pytest.approx(errors[0], rel=0.02, abs=rounding if len(sent) == 1 else 0.1 * rounding)
 
 
 def check_divergence(device, name, dtype, value):
