@@ -59,7 +59,6 @@ NOT_HERE = {
     r"gosgd chaos": "takes two runs: tests/launch/chaos/test_chaos.py",
     r"gosgd doctor": "tests/launch/doctor/test_doctor.py",
     r"torchrun .* -m gosgd train": "tests/launch/cli/test_train.py",
-    r"gosgd run .* examples/train_": "tests/extras/integrations/test_integrations.py runs them under torchrun",
     r"(torchrun|gosgd run) .* train.py": "a script of the reader: tests/extras/run/launcher/test_run.py",
     r"(ba)?sh benchmarks/|python -m benchmarks": "minutes to hours; tests/benchmarks run them scaled down",
     r"gosgd launch slurm (train\.py|-m) ": "needs the reader's script; see tests/launch/cluster/test_launch_scripts.py",

@@ -21,10 +21,11 @@ CHECKPOINTS = {
 }
 
 
-def with_callback(example, page):
-    """Return an example script after applying the diff with which a page of the manual adds the callback."""
+def with_callback(example, library):
+    """Return an example script after applying the diff with which the manual adds the library's callback."""
     script = (ROOT / "examples" / example).read_text()
-    change = re.search(r"^```diff\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.M | re.S)[1]
+    page = (ROOT / "docs/extras/scripts_with_local_steps.md").read_text()
+    (change,) = (diff for diff in re.findall(r"^```diff\n(.*?)^```", page, re.M | re.S) if library in diff)
     (before,), (imports, _, after) = (re.findall(rf"^[{sign}](.*)", change, re.M) for sign in "-+")
     assert before in script
     return script.replace(before, f"{imports}\n{after}")
@@ -36,8 +37,8 @@ def test_the_callbacks_gossip_under_torchrun_and_all_workers_end_with_the_consen
     for script in scripts:
         script.parent.mkdir()
     shutil.copy(ROOT / "examples/accelerate_loop.py", scripts[0])
-    scripts[1].write_text(with_callback("train_gpt2.py", "extras/transformers.md"))
-    scripts[2].write_text(with_callback("train_lightning.py", "extras/lightning.md"))
+    scripts[1].write_text(with_callback("train_gpt2.py", "transformers"))
+    scripts[2].write_text(with_callback("train_lightning.py", "lightning"))
     (tmp_path / "best").mkdir()
     best = shutil.copy(ROOT / "tests/support/best_models.py", tmp_path / "best")
     one_after_another = ["--standalone", "--nproc-per-node=2", "-m", "support.traced_scripts"]
