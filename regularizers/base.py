@@ -249,11 +249,11 @@ class Regularizer(nn.Module):
         return self._recorder.keep_passes()
 
     def count_only_last_pass(self) -> None:
-        """Leave out the earlier passes, except inside `average_passes`, as runs of gosgd 0.12 and earlier did."""
+        """Leave out the earlier passes, except inside `average_passes`, to resume a run of gosgd 0.12 or older."""
         self._recorder.only_last_pass = True
 
     def mask_only_features_last(self) -> None:
-        """Include the padding in 1D convolutions and in REVE's pooling, as runs of gosgd 0.12 and earlier did."""
+        """Include the padding in 1D convolutions and in REVE's pooling, to resume a run of gosgd 0.12 or older."""
         self._recorder.masks_all_layouts = False
 
     def set_mask(self, mask: Tensor, relative_length: Tensor | None = None) -> None:

@@ -40,7 +40,7 @@ class Comparison:
         self._results: dict[str, dict[str, Figures]] = {}
         if given.json is not None and given.json.exists():
             earlier = json.loads(given.json.read_text())["results"]
-            # Files of gosgd 0.3.0 have the results of another task, under this key.
+            # A file with this key has the results of another task.
             self._results = {} if "scripts" in earlier else earlier
 
     def run(

@@ -117,7 +117,7 @@ class CompressedMixing(ABC):
         return {"compressors": [codec.compressor.state_dict() for codec in self._codecs]}
 
     def load_state_dict(self, state: dict[str, Any], vector: Tensor) -> None:
-        if (shards := len(state["compressors"])) != len(self._codecs):  # 0.10.0 cut large blocks into more chunks
+        if (shards := len(state["compressors"])) != len(self._codecs):  # a checkpoint may have other chunks
             self._create_codecs(vector, len(self._chunks) * shards // len(self._codecs))
         for codec, saved in zip(self._codecs, state["compressors"], strict=True):
             codec.compressor.load_state_dict(saved)

@@ -161,7 +161,7 @@ class DelayedMixing(BlockMixing):
         self.in_flight = {}
         if state:
             saved = state["overlap_transfer"]
-            for fields in [saved] if isinstance(saved, dict) else saved:  # 0.8.0 saved a single transfer
+            for fields in [saved] if isinstance(saved, dict) else saved:  # a checkpoint may hold a bare transfer
                 transfer = PendingTransfer(**fields)
                 self.in_flight[transfer.lead] = transfer
             self._mix_result.copy_(state["overlap_result"])

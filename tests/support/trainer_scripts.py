@@ -1,6 +1,6 @@
 """User scripts with transformers' Trainer and with Lightning, which test_run_trainers.py starts with `gosgd run`.
 
-They use the callbacks of gosgd 0.2.0. With the argument `kill`, worker 0 is killed after the first evaluation, and
+They use gosgd's callbacks. With the argument `kill`, worker 0 is killed after the first evaluation, and
 worker 1 waits for its restart.
 """
 

@@ -111,7 +111,7 @@ class AsyncDiLoCoConfig(MethodConfig):
         return {"orthogonalize": self.orthogonalizes}
 
     def resumed(self, decisions: Mapping[str, Any]) -> Self:
-        """Keep orthogonalization off if the checkpoint did not use it, which includes all gosgd 0.3.0 checkpoints."""
+        """Keep orthogonalization off if the checkpoint did not use it, or does not record whether it did."""
         return self if decisions.get("orthogonalize") else self.preferring_plain_rule()
 
     def preferring_plain_rule(self) -> Self:

@@ -1,4 +1,4 @@
-"""A trainer that starts with one worker has no DDP. As in gosgd 0.3.0, it can be restarted, resumed and joined."""
+"""A trainer that starts with one worker has no DDP, but can still be restarted, resumed and joined."""
 
 from concurrent.futures import ThreadPoolExecutor
 

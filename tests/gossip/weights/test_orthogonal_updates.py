@@ -138,7 +138,7 @@ def test_embeddings_output_layers_and_vectors_keep_their_updates():
         partial(SGD, lr=0.01, weight_decay=0.01, momentum=0.9, dampening=0.5),
     ],
 )
-def test_weights_without_a_loss_gradient_decay_as_before(either_size, make_optimizer):
+def test_weights_without_a_loss_gradient_decay_as_without_orthogonalization(either_size, make_optimizer):
     plain = network()
     for model, optimizer in (pair := orthogonalized(make_optimizer)), (plain, make_optimizer(plain.parameters())):
         for _ in range(6):

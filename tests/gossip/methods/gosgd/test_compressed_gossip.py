@@ -168,7 +168,6 @@ def test_workers_that_resume_without_their_distances_meet_at_their_mean(workers,
 
 
 def test_a_checkpoint_with_other_blocks_resumes_without_shifting_the_mean(workers, caplog):
-    """Releases up to 0.10.0 used half as many blocks between hosts."""
     with gossip_workers() as start:
         before = start(*[MODULO | {"blocks": 2}] * 2, model=tensors(8192), apart=False)
         train(before, 5, noise(1e-3))

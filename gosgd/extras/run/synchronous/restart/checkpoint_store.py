@@ -204,7 +204,7 @@ class ScriptCheckpointStore:
         between_steps = SavePoint.AFTER_UPDATE if collective is None else SavePoint.IN_COLLECTIVE
         point = SavePoint.STEP_START if script["is_at_step"] else between_steps
         at = SavedAt(LoopPosition.from_number(script["position"]), about.step, point, collective)
-        # Checkpoints of gosgd 0.4.0 lack these keys, because that release split batches in the `DataLoader`.
+        # Checkpoints of gosgd 0.4.0 lack these keys.
         division = script.get("equal_parts", ""), script.get("short_of_memory", [])
         return Saved(at, state, about.workers, *division, script["reached"], script.get("journals"))
 
