@@ -36,6 +36,9 @@ class Train(Config):
         steps: training duration in optimizer steps per worker, on average (see `stop`); set this or `epochs`.
         epochs: training duration in epochs; set this or `steps`. In an epoch, all workers together draw each sample
             once, unless you change `sampling`.
+        schedule_steps: the length of the learning rate schedule, if it differs from `steps`. The job skips or repeats
+            positions, so that it runs through the whole schedule. `gosgd compare` sets it for its rows.
+        epoch_steps: with `schedule_steps`, a loop's `worker.steps_per_epoch`; null: that of its data.
         stop: `total`: stop after workers x steps in total, so that fast workers make up for stragglers; the learning
             rate schedule, evaluations and checkpoints follow this total. `each`: every worker takes `steps` steps, as
             it always does with synchronous methods or independent models.
@@ -82,6 +85,8 @@ class Train(Config):
     alternatives = ("steps", "epochs")  # mutually exclusive options
     steps: int | None = Field(default=None, ge=1, le=10**15)
     epochs: float | None = Field(default=None, gt=0, le=10**9)
+    schedule_steps: int | None = Field(default=None, ge=1, le=10**15)
+    epoch_steps: int | None = Field(default=None, ge=1, le=10**15)
     stop: Literal["each", "total"] = "total"
     precision: PrecisionName = "auto"
     compile: bool | Literal["reduce-overhead"] = False
@@ -115,6 +120,19 @@ class Train(Config):
     def processes_key(self) -> str:
         """Name of the option that sets the processes per worker, for error messages."""
         return "replicate" if self.replicate > 1 else "shard"
+
+    def schedule_position(self, step: int) -> int:
+        """Return the position in the learning rate schedule at which the job takes a step."""
+        return step * self.schedule_steps // self.steps if self.schedule_steps and self.steps else step
+
+    @model_validator(mode="after")
+    def _check_schedule_length(self) -> Self:
+        for key, needed in (("schedule_steps", "steps"), ("epoch_steps", "schedule_steps")):
+            if getattr(self, key) is not None and getattr(self, needed) is None:
+                raise InvalidKeyError(
+                    (key,), f"got {getattr(self, key)} without train.{needed}, expected both; set it, or remove {key}"
+                )
+        return self
 
     @model_validator(mode="after")
     def _check_processes(self) -> Self:
@@ -228,6 +246,9 @@ class RunConfig(Config):
     @model_validator(mode="after")
     def _check_keys_of_loop(self) -> Self:
         if self.loop is None:
+            if self.train.epoch_steps is not None:
+                problem = f"got {self.train.epoch_steps}, expected no such key without `loop`; remove it"
+                raise InvalidKeyError(("train", "epoch_steps"), problem)
             return self
         for key, advice in _DONE_BY_LOOP.items():
             section_name, name = key.split(".")

@@ -333,7 +333,7 @@ def build_components(
         if run.regularizers or run.optimizer.groups or any(custom_components(run)):
             LocalTrainer(run, model, model, batches, torch.device("cpu"), regularizers)
     with locate_errors(loaded, "optimizer"):
-        check_warmup(run.optimizer.schedule, steps)
+        check_warmup(run.optimizer.schedule, run.train.schedule_steps or steps)
     exchange = sized_options(exchange, flat.vector, run.simulate, run.run.workers)
     return Components(method, exchange, data, model, flat, steps, warm_start, regularizers, data_bytes)
 

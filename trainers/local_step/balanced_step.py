@@ -97,7 +97,7 @@ class BalancedTrainer(LocalTrainer):
         for regularizer in self.regularizers:
             regularizer.end_passes()
         self._unfrozen_layers.add_new()
-        self.learning_rate.set(self._exchange.steps)
+        self.learning_rate.set(self._schedule_position(self._exchange.steps))
         with self.profile.range("optimizer"):
             self._clip_and_step()
         self._data_wait.end_step()

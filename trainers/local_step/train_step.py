@@ -130,7 +130,8 @@ class LocalTrainer(TrainingState):
         self.steps = step_count(run, batches)
         self.epoch_steps = None if run.train.epochs is None else batches.job_epoch / self._grad_accum_steps
         schedule = learning_rate_schedule.build(run.optimizer.schedule)
-        self.learning_rate = LearningRateScheduler(self.optimizer, schedule, self.steps)
+        self.learning_rate = LearningRateScheduler(self.optimizer, schedule, run.train.schedule_steps or self.steps)
+        self._schedule_position = run.train.schedule_position
 
     @property
     def samples_per_step(self) -> float:
@@ -164,7 +165,7 @@ class LocalTrainer(TrainingState):
     def step(self, step: int) -> None:
         """Take one optimizer step. `step` is the position in the learning rate schedule."""
         self.profile.begin()
-        self.learning_rate.set(step)
+        self.learning_rate.set(self._schedule_position(step))
         self.optimizer.zero_grad(set_to_none=True)
         with self.profile.range("data"), self._data_wait.measure():
             batches = [self._next_batch() for _ in range(self._grad_accum_steps)]
@@ -177,7 +178,7 @@ class LocalTrainer(TrainingState):
             with self._no_sync() if batches_left else contextlib.nullcontext():
                 self._accumulate_gradient(batch, total_weight)
         if self._unfrozen_layers.add_new():
-            self.learning_rate.set(step)
+            self.learning_rate.set(self._schedule_position(step))
         with self.profile.range("optimizer"):
             self._clip_and_step()
         self._data_wait.end_step()

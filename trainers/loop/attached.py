@@ -35,7 +35,7 @@ from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.eval_data import EvalData
 from gosgd.trainers.loop.evaluator import DeriveMetrics, LoopEvaluator, check_arguments
 from gosgd.trainers.loop.gradient_sync import GradientSync
-from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids
+from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids, untrained_modules
 from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
 from gosgd.trainers.orthogonal_setup import orthogonalize_if_set
 from gosgd.trainers.shared_batches import pool_batches
@@ -217,7 +217,7 @@ class AttachedLoop:
         assert run.loop is not None
         self.state.steps = progress.total_steps
         self.state.epoch_steps = None if run.train.epochs is None else progress.steps_per_epoch
-        self._optimizers.settings = repr((progress.total_steps, sorted(mask_secrets(run.loop.options()).items())))
+        self._optimizers.settings = repr((progress.schedule_steps, sorted(mask_secrets(run.loop.options()).items())))
         if self._optimizers.epoch_schedulers:
             self._optimizers.steps_per_epoch = progress.steps_per_epoch
             self._optimizers.settings += f" in epochs of {progress.steps_per_epoch}"
@@ -281,7 +281,7 @@ class AttachedLoop:
             for position in self._start():
                 self._begin_iteration(position)
                 with self._checks.iteration(position):
-                    yield position
+                    yield self._context.progress.in_schedule(position)
                     if self._watch is not None:
                         self._watch.end_iteration()
                 self._end_iteration(position)
@@ -291,7 +291,7 @@ class AttachedLoop:
             raise LoopStopped
         self._checks.end()
         if self._context.run.train.monitor is None:  # a straggler has skipped the last positions
-            self._optimizers.advance(self.state.steps - 1)
+            self._optimizers.advance(self._context.progress.in_schedule(self.state.steps - 1))
         if self._replication is not None:
             self._replication.detach()
 
@@ -299,7 +299,7 @@ class AttachedLoop:
         if isinstance(self.state, ReplicatedLoopState):
             self.state.announce_step(position)
         self.state.profile.begin()
-        self._optimizers.advance(position)
+        self._optimizers.advance(self._context.progress.in_schedule(position))
         self._find_untrained()
         self._context.progress.step, self._context.progress.is_in_iteration = position, True
         for batches in self._context.batches:
@@ -330,6 +330,8 @@ class AttachedLoop:
                 samples_per_step=self.state.samples_per_step,
                 steps_per_epoch=context.batches[0].steps_per_epoch if is_counted else None,
                 reads_world_size=progress.uses_world_size,
+                uses_epochs=progress.uses_epochs,
+                untrained_modules=list(untrained_modules(self.state.bare_model, self._optimizers.all)),
             )
         if self.gradient_sync is None:
             return

@@ -44,10 +44,10 @@ class LoopChecks:
         self.gradients = GradientComparison(flat.parameters, job, shard)
         self._rates: RateComparison | None = None
         if exchange is not None:
-            optimizers = state.optimizers
+            optimizers, schedule_steps = state.optimizers, context.progress.schedule_steps
             check_epoch_schedulers(optimizers.step_schedulers, run.train.epochs, state.steps, job.checks)
             if optimizers.step_schedulers:
-                optimizers.after_advance = CollapseWatch(optimizers.all, state.steps, job.checks).observe
+                optimizers.after_advance = CollapseWatch(optimizers.all, schedule_steps, job.checks).observe
         if exchange is not None and job.workers > 1:
             attempt = 0 if exchange.traits.rejoins else exchange.me.generation
             self._rates = RateComparison(exchange.job, state.optimizers.all, state.steps, attempt)

@@ -21,6 +21,15 @@ def trained_ids(optimizer: Optimizer) -> set[int]:
     return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
 
 
+def untrained_modules(model: nn.Module, optimizers: Sequence[Optimizer], prefix: str = "") -> dict[str, nn.Module]:
+    """Return, by name, the attached modules of which no optimizer trains any part, such as an EMA."""
+    if type(model) in (nn.ModuleDict, nn.ModuleList):
+        parts = (untrained_modules(child, optimizers, f"{prefix}{name}.") for name, child in model.named_children())
+        return {name: module for part in parts for name, module in part.items()}
+    is_trained = any(trained_ids(optimizer).intersection(map(id, model.parameters())) for optimizer in optimizers)
+    return {} if is_trained or not prefix else {prefix.removesuffix("."): model}
+
+
 def _with_inner(optimizer: Optimizer) -> Iterator[Optimizer]:
     """Yield a wrapper such as SAM after its base optimizer, which takes the steps and has its own state."""
     if not isinstance(optimizer, Optimizer):

@@ -16,6 +16,7 @@ class LoopProgress:
         batches: may grow until the first step. The first one defines the epoch.
 
     Attributes:
+        in_schedule: converts a step of the job to the position that the loop sees, which `train.schedule_steps` scales.
         last_position: of the latest completed iteration, also across a resume; -1 before the first.
         uses_epochs: whether anything depends on the length of an epoch.
         uses_world_size: whether the loop has read it, from which `gosgd compare` estimates the time of one worker.
@@ -23,6 +24,7 @@ class LoopProgress:
 
     def __init__(self, train: Train, batches: Sequence[LoopBatches]) -> None:
         self._train, self._batches = train, batches
+        self.in_schedule = train.schedule_position
         self.step = 0
         self.last_position = -1
         self.is_in_iteration = False
@@ -32,6 +34,8 @@ class LoopProgress:
     @property
     def steps_per_epoch(self) -> int:
         self.uses_epochs = True
+        if self._train.epoch_steps is not None:
+            return self._train.epoch_steps
         if not self._batches:
             raise UserError(
                 "got no data set to define an epoch, expected `batches = worker.batches(data)` before the first use of"
@@ -50,6 +54,10 @@ class LoopProgress:
             return max(1, round(self._train.epochs * self.steps_per_epoch))
         assert self._train.steps is not None
         return self._train.steps
+
+    @property
+    def schedule_steps(self) -> int:
+        return self._train.schedule_steps or self.total_steps
 
     @contextlib.contextmanager
     def evaluating(self, step: int) -> Iterator[None]:
@@ -70,8 +78,11 @@ class LoopProgress:
                 " in evaluate, use worker.step"
             )
         self._intervals.add(interval)
-        return bool(self.step // interval > self.last_position // interval)
+        return self._passes_multiple(self.step, interval)
 
     def has_event_until(self, position: int) -> bool:
         """Return whether an `is_due` that the loop has called would be true in an iteration at `position`."""
-        return any(position // interval > self.last_position // interval for interval in self._intervals)
+        return any(self._passes_multiple(position, interval) for interval in self._intervals)
+
+    def _passes_multiple(self, position: int, interval: int) -> bool:
+        return bool(self.in_schedule(position) // interval > self.in_schedule(self.last_position) // interval)

@@ -194,7 +194,8 @@ class LoopTrainingState(TrainingState):
         )
         self.suspicions.earlier = set(state.get("suspicions", ()))
         self.is_extended = state.get("is_complete", False)
-        optimizer_state = decode(state["optimizer"]) | {"position": max(0, self._progress.last_position)}
+        position = self._progress.in_schedule(max(0, self._progress.last_position))
+        optimizer_state = decode(state["optimizer"]) | {"position": position}
         if not optimizer or not self.optimizers.load_state_dict(optimizer_state):
             _log.warning("the checkpoint is from a different optimizer: the optimizer state starts empty")
         process_state = self._load_process_state(state, own)

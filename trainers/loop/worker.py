@@ -79,7 +79,7 @@ class Worker:
     @cached_property
     def total_steps(self) -> int:
         """The length of the learning rate schedule. With `train.epochs`, it is known after `batches`."""
-        return self._context.progress.total_steps
+        return self._context.progress.schedule_steps
 
     @property
     def steps_per_epoch(self) -> int:
@@ -89,7 +89,7 @@ class Worker:
     @property
     def step(self) -> int:
         """The position that `steps` last yielded. In `evaluate`, it is the step that is being evaluated."""
-        return self._context.progress.step
+        return self._context.progress.in_schedule(self._context.progress.step)
 
     @property
     def epoch(self) -> int:

@@ -115,3 +115,16 @@ def test_a_resume_with_another_epoch_length_replays_the_epoch_schedulers():
     train_script("in_epochs", "run.workers=1", "train.sampling=independent", stop_at=10)
     (lines,) = train_script("in_epochs", "run.workers=1", "train.sampling=distributed", "--resume", "auto", stop_at=10)
     assert [(line["epoch"], line["lr"]) for line in lines[10:13]] == [(2, 0.025), (1, 0.05), (2, 0.025)]
+
+
+@pytest.mark.parametrize("steps", [4, 36])
+@pytest.mark.in_ci("4")
+def test_a_job_of_any_length_runs_through_the_whole_schedule_also_across_a_resume(steps):
+    duration = f"train={{steps: {steps}, schedule_steps: 18, epoch_steps: 6}}", "run.workers=1", "--resume", "auto"
+    train_script("in_epochs", *duration, stop_at=9)
+    (lines,) = train_script("in_epochs", *duration, stop_at=9)
+    positions = [18 * step // steps for step in range(steps)]
+    assert [(line["step"], line["epoch"], line["lr"]) for line in lines] == [
+        (position, position // 6, 0.1 * 0.5 ** (position // 6)) for position in positions
+    ]
+    assert [line["step"] // 4 for line in lines if line["is_due"]] == sorted({position // 4 for position in positions})
