@@ -51,6 +51,8 @@ class Train(Config):
             with fixed input shapes, but results are no longer bitwise reproducible.
         profile: steps to record with the PyTorch profiler, into profile/ in the run directory; null: no profiling.
         grad_accum_steps: gradient accumulation: the number of micro-batches per optimizer step.
+        batch_multiplier: multiply the batch size of a loop's `worker.batches` by this. `gosgd compare` uses it to let
+            one process compute the gradient of several.
         sampling: `once`: the workers divide each epoch, as under DDP, and its last step is padded. `distributed`: the
             same, but an incomplete last step is dropped. `sharded`: each worker reads one of M fixed shards per epoch.
             `independent`: each worker shuffles the whole set, as in the thesis; an epoch of the built-in trainer is
@@ -94,6 +96,7 @@ class Train(Config):
     cudnn_benchmark: bool = False
     profile: ProfileOptions | None = None
     grad_accum_steps: int = Field(default=1, ge=1, le=1_000_000)
+    batch_multiplier: int = Field(default=1, ge=1, le=1_000_000)
     sampling: Sampling = "once"
     shard: int = Field(default=1, ge=1)
     replicate: int = Field(default=1, ge=1)
@@ -246,9 +249,9 @@ class RunConfig(Config):
     @model_validator(mode="after")
     def _check_keys_of_loop(self) -> Self:
         if self.loop is None:
-            if self.train.epoch_steps is not None:
-                problem = f"got {self.train.epoch_steps}, expected no such key without `loop`; remove it"
-                raise InvalidKeyError(("train", "epoch_steps"), problem)
+            for name in ("epoch_steps", "batch_multiplier"):
+                if (value := getattr(self.train, name)) != Train.model_fields[name].default:
+                    raise InvalidKeyError(("train", name), f"got {value}, expected no such key without `loop`")
             return self
         for key, advice in _DONE_BY_LOOP.items():
             section_name, name = key.split(".")

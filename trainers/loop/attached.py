@@ -232,6 +232,8 @@ class AttachedLoop:
         self._checks = LoopChecks(context, self.exchange, self._flat, shard, self.state, modules)
         if run.train.sampling not in ("once", "independent") and not context.batches:
             raise UserError("got train.sampling for a loop without worker.batches, expected no such key; remove it")
+        if run.train.batch_multiplier > 1 and not context.batches:
+            raise UserError("got train.batch_multiplier for a loop without worker.batches, expected no such key")
         generation = self._assembly.sampler_id.generation
         if self._watch is not None:
             self._watch.end_iteration()
@@ -330,6 +332,7 @@ class AttachedLoop:
                 samples_per_step=self.state.samples_per_step,
                 steps_per_epoch=context.batches[0].steps_per_epoch if is_counted else None,
                 reads_world_size=progress.uses_world_size,
+                can_multiply_batches=bool(context.batches) and all(one.position is None for one in context.batches),
                 uses_epochs=progress.uses_epochs,
                 untrained_modules=list(untrained_modules(self.state.bare_model, self._optimizers.all)),
             )

@@ -88,6 +88,7 @@ class LoopBatches(Iterator[Any]):
         index: int,
         device: torch.device,
         shard: Shard,
+        multiplier: int = 1,
     ) -> None:
         self.options, self._device, self._shard = options, device, shard
         self.samples = self.drawn_in_step = 0
@@ -97,7 +98,7 @@ class LoopBatches(Iterator[Any]):
         self.partitioning = "all samples"  # which a resumed job must keep
         self.loader = loader = as_loader("worker.batches", data, options)
         self._is_own_loader = data is loader
-        self.batch_size = given_batch_size(loader, options) * (shard.count if options.per_process else 1)
+        self.batch_size = given_batch_size(loader, options) * (shard.count if options.per_process else 1) * multiplier
         if self.batch_size % shard.count:
             raise UserError(f"got batch_size {self.batch_size}, expected a multiple of train.replicate = {shard.count}")
         self.position: LoaderPosition | None = None
@@ -117,6 +118,11 @@ class LoopBatches(Iterator[Any]):
             self._is_distributed |= not self._shuffles
             steps = self._order(order_spec).steps
             self.stream = Batches(self._read_samples, order_spec, steps, self.batch_size, is_indexed=True)
+        elif multiplier > 1:
+            raise UserError(
+                f"train.batch_multiplier: got {multiplier} for data that controls its own sampling, expected 1; raise"
+                " the loader's batch size instead"
+            )
         else:
             self._open_loader(order_spec)
         self._step_limit = max(_MANY_BATCHES, self.stream.state_dict()["steps_per_epoch"] or _MANY_BATCHES**2)

@@ -121,7 +121,7 @@ class Worker:
             batch_size = given_batch_size(as_loader("worker.batches", dataset, given), given)
             given = given.model_copy(update={"per_process": infer_per_process(self._context, batch_size)})
         spec = SamplerSpec(job.rank, job.workers, run.seed, 0, run.train.sampling)
-        batches = LoopBatches(dataset, given, spec, len(created), self.device, self._shard)
+        batches = LoopBatches(dataset, given, spec, len(created), self.device, self._shard, run.train.batch_multiplier)
         if batches.position is not None:
             check_stream(job, batches.position, len(created), bool(given.per_process))
         if run.train.epochs and not created and not job.elastic and (steps := batches.steps_per_epoch):

@@ -128,3 +128,8 @@ def test_a_job_of_any_length_runs_through_the_whole_schedule_also_across_a_resum
         (position, position // 6, 0.1 * 0.5 ** (position // 6)) for position in positions
     ]
     assert [line["step"] // 4 for line in lines if line["is_due"]] == sorted({position // 4 for position in positions})
+
+
+def test_one_process_with_a_multiplied_batch_draws_the_samples_of_several():
+    (lines,) = train_script("in_epochs", "train={epochs: 1, batch_multiplier: 2}", "run.workers=1")
+    assert [line["size"] for line in lines] == [16, 16, 12]
