@@ -176,7 +176,6 @@ _DONE_BY_LOOP = {
     "train.precision": "use torch.autocast in the loop",
     "train.compile": "use torch.compile in the loop",
     "train.channels_last": "convert the model and the inputs in the loop",
-    "train.grad_accum_steps": "accumulate gradients in the loop, with worker.no_sync()",
     "train.shard": "the loop builds its model unsharded; use train.replicate, or FSDP2 with gosgd.attach",
     "train.clip": "clip the gradients in the loop",
     "train.clip_layers": "clip the gradients in the loop",

@@ -54,19 +54,20 @@ def imitation(worker, lr=0.1, partition=None, stop_at=None, kill_at=None, held_o
     """A custom training loop that does the same as the built-in trainer with the `BUILT_IN` configuration."""
     model = network().to(worker.device)
     optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
-    scheduler = LambdaLR(optimizer, lambda step: decay(step, worker.total_steps))
     batches = worker.batches(datasets()[0], batch_size=8, partition=partition, per_process=False)
+    scheduler = LambdaLR(optimizer, lambda step: decay(step, worker.total_steps))
     model = worker.attach(model, optimizer, schedulers=[scheduler], evaluate=held_out_loss)
     for step in worker.steps():
         signal_once(worker, step, stop_at)
         signal_once(worker, step, kill_at, signal.SIGKILL)
         time.sleep(0.1 * Path("slowly").exists())
-        inputs, labels = next(batches)
         optimizer.zero_grad()
-        loss = cross_entropy(model(inputs), labels)
-        loss.backward()
+        for weight in worker.micro_batches():
+            inputs, labels = next(batches)
+            loss = cross_entropy(model(inputs), labels)
+            (weight * loss).backward()
+            worker.log(loss=loss)
         optimizer.step()
-        worker.log(loss=loss)
     print(f"worker {worker.rank} has finished")
 
 
@@ -124,6 +125,19 @@ def gan(worker, stop_at=None):
         for_generator.zero_grad()
         softplus(-critic(fake)).mean().backward()
         for_generator.step()
+
+
+def named(worker, names):
+    """Train the first module. The others are constant, and have their position as their bias."""
+    modules = {name: nn.Linear(6, 3).to(worker.device) for name in names}
+    for position, module in enumerate(modules.values()):
+        nn.init.constant_(module.bias, position)
+    optimizer = torch.optim.SGD(modules[names[0]].parameters(), 0.1)
+    model = worker.attach(modules, optimizer)[names[0]]
+    for _ in worker.steps():
+        optimizer.zero_grad()
+        model(torch.randn(8, 6, device=worker.device)).square().mean().backward()
+        optimizer.step()
 
 
 def classifier(worker, kind, stop_at=None):

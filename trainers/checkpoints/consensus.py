@@ -18,9 +18,10 @@ from gosgd.trainers.checkpoints.selection import Checkpoint, last_saved_job, loa
 from gosgd.trainers.checkpoints.vector_layout import Layout
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError, clip, one_line
-from gosgd.utils.module_names import rename_for
+from gosgd.utils.module_names import entries_of_module, name_hint, rename_for
 
 _log = logging.getLogger("gosgd")
+_OMITTED = object()
 
 
 def checkpoints_replace_final_model(directory: RunDirectory) -> bool:
@@ -87,16 +88,18 @@ class CheckpointConsensus:
         vector = self.vector()
         return entries | {name: vector.as_strided(*view) for name, view in layout["views"].items()}
 
-    def load_into(self, model: nn.Module, worker: int | None = None) -> None:
-        entries = self.state_dict(model, worker)
-        if omitted := self.checkpoints[0][1]["layout"]["frozen"] - entries.keys():
+    def load_into(self, model: nn.Module, worker: int | None = None, name: str | None = None) -> None:
+        metadata, entries = self.checkpoints[0][1].get("model_metadata", {}), self.state_dict(model, worker)
+        frozen = dict.fromkeys(self.checkpoints[0][1]["layout"]["frozen"], _OMITTED)
+        entries = entries_of_module(frozen | entries, name, metadata)
+        if omitted := [key for key, value in entries.items() if value is _OMITTED]:
             _log.warning("checkpoints omit frozen parameters such as %s, so the model keeps its own", min(omitted))
         try:
             current = model.state_dict()
-            kept = {name: current[name] for name in rename_for(current, dict.fromkeys(omitted)) if name in current}
-            model.load_state_dict(kept | rename_for(current, entries))
+            kept = {key: current[key] for key in rename_for(current, dict.fromkeys(omitted)) if key in current}
+            model.load_state_dict(rename_for(current, entries) | kept)
         except RuntimeError as error:
-            reason = clip(one_line(str(error)), 300)
+            reason = clip(one_line(str(error)), 300) + name_hint(name, metadata)
             raise UserError(f"{self.directory.checkpoints}: does not hold this model's weights: {reason}") from error
 
     def vector(self) -> Tensor:

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file
 from torch import nn
 
@@ -16,7 +16,7 @@ from gosgd.trainers.checkpoints.model_state import (
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters, TensorFile
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
-from gosgd.utils.module_names import rename_for, without_compile_wrappers
+from gosgd.utils.module_names import entries_of_module, name_hint, rename_for, without_compile_wrappers
 
 WEIGHTS_FILE, EXTRA_STATE_FILE = "model.safetensors", "extra_state.pt"
 
@@ -69,15 +69,22 @@ def weights_file(folder: Path) -> Path:
     return folder / (ADAPTER_FILE if only_adapter else WEIGHTS_FILE)
 
 
-def load_model(model: nn.Module, folder: Path) -> None:
-    """Load the files that `save_model` wrote into a model.
+def saved_metadata(folder: Path) -> dict[str, str]:
+    with safe_open(weights_file(folder), "pt") as file:
+        return file.metadata() or {}
+
+
+def load_model(model: nn.Module, folder: Path, name: str | None = None) -> None:
+    """Load the files that `save_model` wrote into a model, or only the part of them that has the module `name`.
 
     Raises:
         UserError: the files are damaged or belong to another model.
     """
     extra_state_path = folder / EXTRA_STATE_FILE
     path = weights_file(folder)
+    metadata: dict[str, str] = {}
     try:
+        metadata = saved_metadata(folder)
         if path.name == ADAPTER_FILE and has_adapter(model):
             load_adapter(model, load_file(path))
             return
@@ -85,7 +92,9 @@ def load_model(model: nn.Module, folder: Path) -> None:
         if extra_state_path.is_file():
             with extra_state_path.open("rb") as file:
                 state |= load_extra_state(file, model)
-        model.load_state_dict(rename_for(model.state_dict(), state))
+        model.load_state_dict(rename_for(model.state_dict(), entries_of_module(state, name, metadata)))
     except (SafetensorError, OSError, RuntimeError) as error:
         reason = " ".join(str(error).split())[:300]
-        raise UserError(f"{path}: does not hold the weights of this run's model: {reason}") from error
+        raise UserError(
+            f"{path}: does not hold the weights of this run's model: {reason}{name_hint(name, metadata)}"
+        ) from error

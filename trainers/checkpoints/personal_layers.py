@@ -10,10 +10,11 @@ from torch import Tensor, nn
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
+from gosgd.trainers.checkpoints.final_model import saved_metadata
 from gosgd.trainers.checkpoints.tensor_file import TensorFile
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
-from gosgd.utils.module_names import rename_for
+from gosgd.utils.module_names import entries_of_module, rename_for
 
 
 def personal_tensors(model: nn.Module, flat: FlatParameters) -> dict[str, Tensor]:
@@ -66,7 +67,7 @@ class PersonalLayers:
             )
 
 
-def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int) -> None:
+def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int, name: str | None = None) -> None:
     """Load a worker's personalized (never averaged) layers into `model`, which holds the run's final averaged weights.
 
     Raises:
@@ -91,7 +92,8 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
                 f"{path}: these personalized layers are outdated, from before the last resume; choose a worker that"
                 " has finished since then"
             )
-        state = rename_for(model.state_dict(), load_file(path))
+        saved = entries_of_module(load_file(path), name, saved_metadata(directory.final) if name else {})
+        state = rename_for(model.state_dict(), saved)
         unexpected_keys = model.load_state_dict(state, strict=False).unexpected_keys
     except (SafetensorError, OSError, RuntimeError) as error:
         raise UserError(f"{path}: cannot be loaded: {' '.join(str(error).split())[:300]}") from error

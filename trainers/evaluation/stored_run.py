@@ -16,6 +16,7 @@ from gosgd.trainers.checkpoints.final_model import weights_file
 from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
 from gosgd.trainers.evaluation.trained_model import TrainedModel
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
+from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
     from gosgd.trainers.data.preprocessing import Preprocessing
@@ -89,6 +90,7 @@ class Run:
         best: bool = False,
         worker: int | None = None,
         model: nn.Module | None = None,
+        name: str | None = None,
     ) -> nn.Module:
         """Return a new module with the final weights, in evaluation mode. A custom model's code is imported.
 
@@ -99,14 +101,18 @@ class Run:
             best: load the weights with the best evaluation score, saved by `train.monitor`, instead of the final ones.
             worker: for runs in which each worker keeps its own layers (`exchange.local`), whose layers to load.
             model: load the weights into this module instead, and move it to `device`. Runs with `loop` need it.
+            name: which of the modules that a loop has attached to load into `model`.
 
         Raises:
             ValueError: the run has no such model, or the model cannot be built.
         """
+        if name is not None and (model is None or not self.config.get("loop")):
+            raise UserError(f"got name={name!r}, expected it only for a run with `loop`, and together with model=")
         trained_model = self._select_model(best, worker)
         for warning in trained_model.warnings():
             _log.warning("%s", warning)
-        return (trained_model.load_for_prediction() if model is None else trained_model.load_into(model)).to(device)
+        loaded = trained_model.load_for_prediction() if model is None else trained_model.load_into(model, name)
+        return loaded.to(device)
 
     def preprocess(self, samples: Any) -> Tensor:
         """Apply the run's evaluation preprocessing to raw samples, and return a batch of model inputs on the CPU.

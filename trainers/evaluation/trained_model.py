@@ -149,16 +149,16 @@ class TrainedModel:
             load_personal_layers(model, self.directory, self.worker)
         return model.eval()
 
-    def load_into(self, model: nn.Module) -> nn.Module:
-        """Load the weights into an existing model, and return it in evaluation mode."""
+    def load_into(self, model: nn.Module, name: str | None = None) -> nn.Module:
+        """Load the weights, or those of a loop's module `name`, into a model. Return it in evaluation mode."""
         if self.consensus is None:
-            load_model(model, self._folder)
+            load_model(model, self._folder, name)
             if self.worker is not None:
-                load_personal_layers(model, self.directory, self.worker)
+                load_personal_layers(model, self.directory, self.worker, name)
         elif self.consensus.needs_initial_model:
             model.load_state_dict(self.load().state_dict())
         else:
-            self.consensus.load_into(model, self.worker)
+            self.consensus.load_into(model, self.worker, name)
         return model.eval()
 
     def load_for_prediction(self) -> nn.Module:

@@ -43,6 +43,7 @@ from gosgd.trainers.torch_settings.rng_state import seed_process
 from gosgd.trainers.worker.services import WorkerServices
 from gosgd.trainers.worker_assembly import WorkerAssembly, create_profiler
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import MODULE_NAMES
 from gosgd.utils.secret_options import mask_secrets
 
 _log = logging.getLogger("gosgd")
@@ -57,19 +58,21 @@ class LoopStopped(BaseException):
     """Leaves the user's function after a stop signal, because the code after its loop expects a trained model."""
 
 
-def _combine(modules: Any, device: torch.device) -> nn.Module:
-    """Return the module whose state dict is the final model: without regularizers and `torch.compile` wrappers."""
+def _named_models(modules: Any, device: torch.device) -> dict[str, nn.Module]:
+    """Return the modules of the final model, without regularizers and `torch.compile` wrappers."""
     models = {}
     for name, module in modules.items() if isinstance(modules, dict) else enumerate(tree_leaves(modules)):
         if not isinstance(module, nn.Module):
             raise UserError(
-                f"worker.attach: got the model {type(module).__name__}, expected a Module or a list of them"
+                f"worker.attach: got the model {type(module).__name__}, expected a Module, or a list or dict of them"
             )
         if others := {parameter.device for parameter in module.parameters()} - {device}:
             raise UserError(f"worker.attach: got a model on {others.pop()}, expected {device}; use .to(worker.device)")
+        if not str(name) or "." in str(name) or hasattr(nn.ModuleDict(), str(name)):
+            raise UserError(f"worker.attach: got the name {name!r}, expected one that nn.ModuleDict accepts; rename it")
         if not isinstance(module, Regularizer):
             models[str(name)] = getattr(module, "_orig_mod", module)
-    return next(iter(models.values())) if len(models) == 1 else nn.ModuleDict(models)
+    return models
 
 
 def _checksums(module: nn.Module) -> list[int]:
@@ -107,7 +110,8 @@ class AttachedLoop:
             if isinstance(one, nn.Module) and not has_one_model
         }
         self._checked_evaluations: set[int] = set()
-        model = _combine(modules, context.device)
+        named = _named_models(modules, context.device)
+        model = next(iter(named.values())) if len(named) == 1 else nn.ModuleDict(named)
         regularizers = [module for module in tree_leaves(modules) if isinstance(module, Regularizer)]
         if context.directory.first_version() < _AVERAGES_PASSES_SINCE:
             for regularizer in regularizers:
@@ -135,6 +139,7 @@ class AttachedLoop:
         self.state = state_class(
             model, regularizers, self._optimizers, objects, context.batches, context.progress, context.device, profile
         )
+        self.state.model_metadata = {MODULE_NAMES: ".".join(named)}
 
         self._assembly = assembly = WorkerAssembly(
             run, context.directory, context.job, context.device, model, regularizers, batch_size=1
@@ -266,6 +271,7 @@ class AttachedLoop:
             eval_data,
             has_partition,
             self._derived_metrics,
+            self.state.model_metadata,
         )
         if self.state.epoch_steps and self._evaluate and not run.run.eval_every:
             run = run.model_copy(update={"run": run.run.model_copy(update={"eval_every": self.state.epoch_steps})})
@@ -310,6 +316,12 @@ class AttachedLoop:
     def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
         if optimizer in self._optimizers.all:
             self._checks.gradients.has_updated = True
+            if self._context.run.train.grad_accum_steps > 1 and not self._context.progress.uses_micro_batches:
+                raise UserError(
+                    f"got train.grad_accum_steps={self._context.run.train.grad_accum_steps} for a loop that does not"
+                    " accumulate, expected its backward pass in `for weight in worker.micro_batches():`; add that, or"
+                    " remove the key"
+                )
             if self.gradient_sync is not None:
                 self.gradient_sync.check_update(optimizer)
         elif not self._is_evaluating:
@@ -335,6 +347,7 @@ class AttachedLoop:
                 can_multiply_batches=bool(context.batches) and all(one.position is None for one in context.batches),
                 uses_epochs=progress.uses_epochs,
                 untrained_modules=list(untrained_modules(self.state.bare_model, self._optimizers.all)),
+                uses_micro_batches=progress.uses_micro_batches,
             )
         if self.gradient_sync is None:
             return

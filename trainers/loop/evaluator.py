@@ -88,12 +88,13 @@ class LoopEvaluator(Evaluator):
         data: EvalData | None,
         has_partition: bool,
         derive: DeriveMetrics | None,
+        metadata: Mapping[str, str],
     ) -> None:
         self._run, self._model, self._modules, self._data = run, model, modules, data
         self._evaluate = evaluate or (lambda *_: {})
         self.has_partition = has_partition
         self._device = exchange.flat.vector.device
-        self._derive = derive
+        self._derive, self._metadata = derive, metadata
         self.sharding: ShardedEvaluation | None = None
         if data is not None:
             check_same_held_out(exchange.job, data, "pass all held-out samples as eval_data, because gosgd splits them")
@@ -144,7 +145,7 @@ class LoopEvaluator(Evaluator):
         return loop_criterion(self._run)
 
     def export(self, folder: Path, metadata: Mapping[str, str]) -> None:
-        save_model(self._model, folder, metadata=dict(metadata))
+        save_model(self._model, folder, metadata={**self._metadata, **metadata})
 
     def add_to_summary(self, summary: RunSummary, sums: Sequence[MetricSums]) -> None:
         """A loop has no entries of its own."""

@@ -29,7 +29,7 @@ class LoopProgress:
         self.last_position = -1
         self.is_in_iteration = False
         self._intervals: set[int] = set()
-        self.uses_epochs = self.uses_world_size = False
+        self.uses_epochs = self.uses_world_size = self.uses_micro_batches = False
 
     @property
     def steps_per_epoch(self) -> int:

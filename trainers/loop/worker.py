@@ -110,13 +110,13 @@ class Worker:
             dataset: a `Dataset`, an `IterableDataset` or a `DataLoader`.
             options: `batch_size`, `partition`, `loader_workers`, `train_samples` and `shard`, as in a `data` section.
                 `shuffle` is true for a `Dataset`, and follows a `DataLoader`. `batches_per_step` declares how many
-                batches a step draws, for the length of an epoch. `per_process` is required with `train.replicate`, and
-                says whether the batch size is that of a process or of a worker.
+                batches a step draws, by default `train.grad_accum_steps`. `per_process` is required with
+                `train.replicate`, and says whether the batch size is that of a process or of a worker.
         """
         if self._loop is not None and self._loop.has_started:
             raise UserError("got worker.batches() after worker.steps(), expected it before; the iterator never ends")
         run, job, created = self._context.run, self._context.job, self._context.batches
-        given = BatchOptions.of(**options)
+        given = BatchOptions.of(**{"batches_per_step": run.train.grad_accum_steps} | options)
         if given.per_process is None:
             batch_size = given_batch_size(as_loader("worker.batches", dataset, given), given)
             given = given.model_copy(update={"per_process": infer_per_process(self._context, batch_size)})
@@ -183,6 +183,16 @@ class Worker:
                 " train.epochs and worker.epoch"
             )
         return loop.steps()
+
+    def micro_batches(self) -> Iterator[float]:
+        """Yield the weight of each of a step's `train.grad_accum_steps` micro-batches. DDP reduces only in the last."""
+        self._attached("micro_batches")
+        self._context.progress.uses_micro_batches = True
+        count = self._context.run.train.grad_accum_steps
+        for _ in range(count - 1):
+            with self.no_sync():
+                yield 1 / count
+        yield 1 / count
 
     def log(self, **values: Any) -> None:
         """Average numbers or scalar tensors until the next line of metrics, without waiting for the device."""

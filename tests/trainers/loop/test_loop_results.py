@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -52,6 +53,42 @@ def test_a_loop_that_imitates_the_built_in_trainer_is_bitwise_identical(row):
     assert_same_runs(exchange(row), SIMULATED, "run.eval_every=5", "run.workers=3")
     losses = [column(f"{run}/workers/0/metrics.jsonl", "loss") for run in ("loop", "built_in")]
     assert losses[0] == pytest.approx(losses[1], rel=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.in_ci("fully_sync")
+@pytest.mark.parametrize("row", ["fully_sync", "gosgd"])
+def test_micro_batches_give_the_weights_bytes_and_time_of_the_built_in_trainer(row):
+    assert_same_runs(
+        exchange(row), SIMULATED, "train={epochs: 4, steps: null, grad_accum_steps: 3}", "run.eval_every=2"
+    )
+    assert summary("loop")["steps"] == 4
+
+
+@pytest.mark.slow
+def test_a_loop_without_micro_batches_rejects_accumulation(capsys):
+    assert main(["train", "loop.yaml", "loop.name=loops:gan", "train.grad_accum_steps=2", "run.workers=1"]) == 2
+    assert "expected its backward pass in `for weight in worker.micro_batches():`" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", [["net", "ema"], ["net"]], ids="+".join)
+def test_a_named_module_loads_from_the_final_model_and_from_checkpoints(names):
+    train("run", f"loop={{name: 'loops:named', names: {names}}}", "run.workers=1")
+    final = weights("run")
+    for _ in ("final model", "checkpoints"):
+        run = gosgd.open_run("run")
+        net = run.load_model(model=nn.Linear(6, 3), name="net")
+        assert torch.equal(net.weight, final["net.weight" if "ema" in names else "weight"])
+        with pytest.raises(
+            ValueError, match=f"got 'bias', expected one of the run's modules: {', '.join(names[::-1])}"
+        ):
+            run.load_model(model=net, name="bias")
+        if "ema" in names:
+            assert run.load_model(model=net, name="ema").bias.tolist() == [1, 1, 1]
+            with pytest.raises(ValueError, match="pass it as name="):
+                run.load_model(model=net)
+        shutil.rmtree("run/final", ignore_errors=True)
 
 
 @pytest.mark.slow
