@@ -5,7 +5,7 @@ rounding, the update therefore equals single-process training on the whole batch
 """
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple
@@ -136,6 +136,8 @@ class BalancedSync(Exchange):
         self._all_reduce_queued = False
         self._has_local_gradient = False
         self._max_micro_batch: int | None = None
+        self._halved_micro_batch: int | None = None  # None if the current one is too small to halve
+        self._is_out_of_memory = False
         self._step_is_timed = False  # do not time the first step, which includes loader startup and compilation
         self._weights_differ = False
         self._idle_ranks: set[int] = set()
@@ -247,6 +249,22 @@ class BalancedSync(Exchange):
         Raises:
             StoppedError: the `interrupted` callback passed to `start` returned True while waiting for other workers.
         """
+        parts = self.parts(samples, largest_pass, smallest_pass, totals)
+        for part in parts:
+            try:
+                backward(part)
+            except BaseException as error:
+                if not self.retries_after(error):
+                    parts.throw(error)
+
+    def parts(
+        self,
+        samples: int | Callable[[int], int],
+        largest_pass: int | None,
+        smallest_pass: int,
+        totals: Sequence[Tensor],
+    ) -> Generator[Part]:
+        """`compute_gradient` for a caller that computes each part in the body of a loop."""
         self._prepare_all_reduce()
         reducer = self._reducer
         reducer.rebuild_buckets_if_needed()
@@ -257,16 +275,6 @@ class BalancedSync(Exchange):
         batch_size = 0
         earlier_bytes = reducer.sent_bytes
 
-        def compute_local_gradient(group: QuorumGroup) -> None:
-            nonlocal batch_size
-            batch_size = samples(self.steps) if callable(samples) else samples
-            if not reducer.held:
-                self._timer.reset()
-            missing_ranges = self._local_ranges(
-                uncovered_ranges(batch_size, reducer.covered_ranges), group, smallest_pass
-            )
-            self._run_micro_batches(backward, missing_ranges, batch_size, largest_pass, smallest_pass)
-
         def build_report() -> Report:
             measured_s = self._timer.seconds()
             compute_s = self.job.clock.compute_seconds(reducer.samples, measured_s if self._step_is_timed else 0.0)
@@ -276,7 +284,13 @@ class BalancedSync(Exchange):
 
         try:
             with self.no_sync():
-                reducer.run(compute_local_gradient, build_report)
+                for group in reducer.attempts(build_report):
+                    batch_size = samples(self.steps) if callable(samples) else samples
+                    if not reducer.held:
+                        self._timer.reset()
+                    gaps = uncovered_ranges(batch_size, reducer.covered_ranges)
+                    ranges = self._local_ranges(gaps, group, smallest_pass)
+                    yield from self._micro_batches(ranges, batch_size, largest_pass, smallest_pass)
         except BaseException as error:
             self._membership.abort_group(repr(error))  # some buckets may already be in an all-reduce
             self._has_local_gradient = False
@@ -303,14 +317,16 @@ class BalancedSync(Exchange):
             local_ranges.append(gap[sum(local_batch_sizes[: group.rank]) :][: local_batch_sizes[group.rank]])
         return local_ranges
 
-    def _run_micro_batches(
-        self,
-        backward: Callable[[Part], object],
-        sample_ranges: list[range],
-        batch: int,
-        max_size: int | None,
-        min_size: int,
-    ) -> None:
+    def retries_after(self, error: BaseException) -> bool:
+        """Return whether the part that has raised `error` ran out of memory, and comes again in smaller ones."""
+        if not (isinstance(error, RuntimeError) and is_out_of_memory(error) and self._halved_micro_batch):
+            return False
+        self._max_micro_batch, self._is_out_of_memory = self._halved_micro_batch, True
+        return True
+
+    def _micro_batches(
+        self, sample_ranges: list[range], batch: int, max_size: int | None, min_size: int
+    ) -> Iterator[Part]:
         reducer = self._reducer
         while True:
             size_limit = min(filter(None, (max_size, self._max_micro_batch)), default=None)
@@ -321,17 +337,16 @@ class BalancedSync(Exchange):
             ]
             retry_ranges = [*reducer.held, *sample_ranges]
             self._timer.start()
-            try:
-                for index, micro_batch in enumerate(micro_batches):
-                    if index == len(micro_batches) - 1:
-                        reducer.overlap_next_pass()
-                    backward(Part(self.steps, slice(micro_batch.start, micro_batch.stop), len(micro_batch) / batch))
-                    reducer.held.append(micro_batch)
-                    reducer.samples += len(micro_batch)
-            except RuntimeError as error:
-                if not is_out_of_memory(error) or len(micro_batch) < 2 * min_size:
-                    raise
-                self._max_micro_batch = -(-len(micro_batch) // 2)
+            self._is_out_of_memory = False
+            for index, micro_batch in enumerate(micro_batches):
+                if index == len(micro_batches) - 1:
+                    reducer.overlap_next_pass()
+                self._halved_micro_batch = -(-len(micro_batch) // 2) if len(micro_batch) >= 2 * min_size else None
+                yield Part(self.steps, slice(micro_batch.start, micro_batch.stop), len(micro_batch) / batch)
+                if self._is_out_of_memory:
+                    break
+                reducer.held.append(micro_batch)
+                reducer.samples += len(micro_batch)
             else:
                 self._timer.stop()
                 return
@@ -397,7 +412,8 @@ class BalancedSync(Exchange):
         self._all_reduce_queued = False
         self._reducer.samples = 1
         self._prepare_all_reduce()
-        self._reducer.run(lambda group: None, lambda: Report(checksum=self._checksum()))
+        for _ in self._reducer.attempts(lambda: Report(checksum=self._checksum())):
+            pass  # the backward pass has already computed the gradient
         self._after_all_reduce()
 
     # ---- shared by `compute_gradient` and DDP-style loops

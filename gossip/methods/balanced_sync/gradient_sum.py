@@ -12,7 +12,7 @@ import hashlib
 import logging
 import struct
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -110,29 +110,30 @@ class GradientSum:
             except GroupBrokenError as error:
                 self._membership.abort_group(str(error))
 
-    def run(self, compute: Callable[[QuorumGroup], None], report: Callable[[], Report]) -> None:
+    def attempts(self, report: Callable[[], Report]) -> Iterator[QuorumGroup]:
         """All-reduce every parameter's gradient, retrying until it has succeeded on all surviving workers.
 
+        Each attempt first yields its group, so that the caller can accumulate gradients for its remaining samples.
+
         Args:
-            compute: accumulates gradients for this worker's remaining samples. It is called again after a failure.
             report: returns this worker's compute time, batch size and weight checksum, which are all-gathered.
         """
         while True:
             try:
-                if self._try_all_reduce(compute, report):
+                if self._should_admit_joiner and self._membership.group is not None:
+                    raise GroupBrokenError("a worker joins")
+                if self._membership.group is None and self._form_group() is CatchUpAction.COMMIT:
+                    return
+                group = self._membership.group
+                assert group is not None
+                self._membership.check()
+                yield group
+                if self._try_all_reduce(group, report):
                     return
             except GroupBrokenError as error:
                 self._membership.abort_group(str(error))
 
-    def _try_all_reduce(self, compute: Callable[[QuorumGroup], None], report: Callable[[], Report]) -> bool:
-        if self._should_admit_joiner and self._membership.group is not None:
-            raise GroupBrokenError("a worker joins")
-        if self._membership.group is None and self._form_group() is CatchUpAction.COMMIT:
-            return True
-        group = self._membership.group
-        assert group is not None
-        self._membership.check()
-        compute(group)
+    def _try_all_reduce(self, group: QuorumGroup, report: Callable[[], Report]) -> bool:
         start_time = time.perf_counter()
         try:
             self._all_reduce_gradients(group)
