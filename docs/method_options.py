@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 
 from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods.custom_code import check_method_options
 from gosgd.gossip.rules import AdPsgd, ChocoSign, FedProx, UpdateRule
 
 _WORKERS = 3
@@ -37,7 +38,7 @@ _COLUMNS: dict[str, list[dict[str, Any]]] = {
 def _accepts(name: str, options: dict[str, Any]) -> bool:
     method = METHODS.get(name)
     try:
-        method.check_method_options(method.Options.of(**options), _WORKERS)
+        check_method_options(method, method.Options.of(**options), _WORKERS)
     except ValueError:
         return False
     return True

@@ -170,9 +170,10 @@ def attach(
     except UserError:
         exchange.abandon()
         raise
+    hooks = exchange.hooks if isinstance(exchange, Exchange) else exchange
     for optim in outer_optimizers:
-        exchange.watch(optim)
-    exchange.step_after(optimizers[-1])
+        hooks.watch(optim)
+    hooks.step_after(optimizers[-1])
     return exchange
 
 

@@ -346,8 +346,7 @@ def get_method_options(run: RunConfig) -> Any:
 
 def get_method_traits(run: RunConfig) -> MethodTraits:
     """Return how the workers of the run's `exchange.method` are started, connected and restarted."""
-    method_options = get_method_options(run)
-    return METHODS.get(run.exchange.method).variant(method_options).traits_for(run.exchange.method, method_options)
+    return METHODS.traits(run.exchange.method, get_method_options(run))
 
 
 def options(config: Any, key: str = "name") -> dict[str, Any]:

@@ -90,9 +90,10 @@ class WorkerAssembly:
 
     def _prepare_exchange(self, run: RunConfig, exchange: gossip.Exchange) -> None:
         directory, job = self._directory, exchange.job
-        exchange.defer_start()  # until the checkpoint is restored
+        exchange.hooks.defer_start()  # until the checkpoint is restored
         snapshots.replace_fingerprint(directory.snapshots, exchange.flat.earlier_fingerprint, exchange.flat.fingerprint)
-        if not exchange.store_center_in(directory.snapshots) and job.rank == 0:
+        exchange.resumption.server_folder = directory.snapshots
+        if not exchange.traits.servers and job.rank == 0:
             backup_folder = directory.checkpoints / f"server-before-job-{directory.job_number()}"
             with contextlib.suppress(OSError):  # set aside old parameter server checkpoints, so none is resumed
                 directory.snapshots.rename(backup_folder)
@@ -101,8 +102,8 @@ class WorkerAssembly:
                     " previous method is kept in %s; to continue from it, rename that folder to `server`",
                     backup_folder,
                 )
-        exchange.report_to(directory.add_notice)
-        exchange.publish_regularly(False)  # snapshot the weights for the evaluating worker only when it needs them
+        exchange.show = directory.add_notice
+        exchange.snapshots.publish_regularly(False)  # only when the evaluating worker needs them
         load_initial_personal_layers(run, self.model, exchange.flat, job.rank)
         shard = job.shard or Shard()  # the exchange sees a worker's FSDP2 processes, but not its followers
         # The restart counts of FSDP2 processes can differ if the worker was killed during start-up.

@@ -112,7 +112,7 @@ class DividedLoop(Loop):
         self._balanced = BalancedSync(model, job=job)
         self._samples = BATCH_SIZE * job.workers
         super().__init__(model, shape, seed=0, exchange=self._balanced.step, batch=self._samples)
-        self._balanced.watch(self.optimizer)
+        self._balanced.hooks.watch(self.optimizer)
 
     def _compute_gradient(self) -> None:
         self._balanced.compute_gradient(

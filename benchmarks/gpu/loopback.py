@@ -28,7 +28,7 @@ def slow_link_exchange(modules: Sequence[nn.Module], compress: str | None) -> go
     weights = torch.empty(sum(tensor.numel() for module in modules for tensor in module.parameters()), device="meta")
     blocks = GoSGDConfig(**options).for_model(weights, None, between_hosts=True).blocks_of(len(weights))
     exchange = gosgd.GoSGD(modules, job=single_worker(), blocks=blocks, **options)
-    exchange.publish_regularly(False)
+    exchange.snapshots.publish_regularly(False)
     exchange.start()
     return exchange
 

@@ -37,7 +37,7 @@ class GossipOnBusyGpu(GoSGD):
             return
         self._gpu = CudaGpu(self.flat.vector.device)
         self._jitter = random.Random(repr((self.seed, self.me)))
-        self._hooks.append(self._model.register_forward_pre_hook(self._launch))
+        self.hooks.handles.append(self.modules[0].register_forward_pre_hook(self._launch))
 
     def _launch(self, model: nn.Module, inputs: Any) -> None:
         if model.training:

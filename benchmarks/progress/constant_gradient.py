@@ -102,7 +102,7 @@ def train(job: Job, case: Case) -> WorkerResult:
     step_s, jitter = case.step_s[job.rank], random.Random(job.rank)
     compute = time.sleep if gpu is None else partial(GPU_TIMINGS[case.timing], gpu)
     with gosgd.attach(model, optimizer, job=job, **case.options) as exchange:
-        exchange.report_to(lambda line: None)
+        exchange.show = lambda line: None
         exchange.start()
         if job.clock.simulated:
             start_clock(exchange)

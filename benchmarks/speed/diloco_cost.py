@@ -41,7 +41,7 @@ class Worker:
         self._before = peak_memory.reset()
         job = Job(rank, workers, rank, directory, supervised=True)
         self._exchange = gosgd.AsyncDiLoCo(self._model, job=job, **options)
-        self._exchange.publish_regularly(False)  # as on several hosts
+        self._exchange.snapshots.publish_regularly(False)  # as on several hosts
         self._exchange.start()
         peak_memory.reset()  # the start maps the initial weights of the first worker, as with every method
 

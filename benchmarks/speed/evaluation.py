@@ -33,7 +33,7 @@ class TimedWorker(BuiltinRunner):
     def time_evaluation(self) -> dict[str, float]:
         """Return the seconds of one evaluation by each clock, from publishing the weights to writing the metrics."""
         began = {name: clock() for name, clock in _CLOCKS.items()}
-        self.services._evaluation.begin(self.exchange.job_step)
+        self.services._evaluation.begin(self.exchange.counter.job_step)
         self.services._evaluation.poll()
         return {name: clock() - began[name] for name, clock in _CLOCKS.items()}
 

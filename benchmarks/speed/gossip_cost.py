@@ -42,7 +42,7 @@ class Worker:
             hosts = Hosts(self._store, b"of this benchmark", directories[0].path.name, [[0], [1]], [rank])
             job = Job(rank, WORKERS, 0, directories[rank], supervised=True, hosts=hosts)
         with gosgd.GoSGD(torch.nn.ParameterList([torch.randn(parameters)]), job=job, rho=rho) as exchange:
-            exchange.publish_regularly(False)
+            exchange.snapshots.publish_regularly(False)
             exchange.start()
             for count in (steps // 3, steps):
                 start_s, start_bytes = time.process_time(), exchange.stats()["sent_bytes"] or 0

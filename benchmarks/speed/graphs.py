@@ -20,7 +20,7 @@ class Worker:
         self._job = gosgd.Job(rank, directory.founders, rank, directory, supervised=True)
         model = nn.ParameterList([torch.randn(parameters)])
         self._exchange = gosgd.build("matrix", model, job=self._job, schedule=graph)
-        self._exchange.publish_regularly(False)
+        self._exchange.snapshots.publish_regularly(False)
         self._exchange.start()
         self._received = torch.zeros_like(self._exchange.flat.vector)
 

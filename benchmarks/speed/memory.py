@@ -45,7 +45,7 @@ class Worker:
         options = VARIANTS.get(variant)
         self._gossip = None if options is None else gosgd.GoSGD(model, job=job, rho=rho, **options)
         if self._gossip is not None:
-            self._gossip.publish_regularly(False)  # as for a large model under torchrun; this measures the messages
+            self._gossip.snapshots.publish_regularly(False)  # as for a large model; this measures the messages
         if variant in SYNCHRONOUS:
             self._loop = synchronous_loop(variant, model, built.shape, job)
         else:

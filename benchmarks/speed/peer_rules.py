@@ -51,17 +51,18 @@ class Worker:
         model = torch.nn.ParameterList([torch.randn(parameters)])
         self._resident_bytes = peak_memory.reset()
         self._exchange = gosgd.build(model=model, job=job, **METHODS[method])
-        self._exchange.publish_regularly(False)
+        self._exchange.snapshots.publish_regularly(False)
         self._exchange.start()
         peak_memory.reset()
 
     def step(self, rank: int) -> tuple[float, float]:
         """Take a step if this is worker `rank`. Return its CPU seconds, and the copies of the weights sent."""
         exchange = self._exchange
-        start_s, start_bytes = time.process_time(), exchange.count_sent_bytes()
+        start_s, start_bytes = time.process_time(), exchange.counter.sent_bytes()
         if rank == self._rank:
             exchange.step()
-        return time.process_time() - start_s, (exchange.count_sent_bytes() - start_bytes) / exchange.flat.vector.nbytes
+        seconds, sent_bytes = time.process_time() - start_s, exchange.counter.sent_bytes() - start_bytes
+        return seconds, sent_bytes / exchange.flat.vector.nbytes
 
     def stop(self) -> float:
         """Return the additional memory in copies of the weights."""

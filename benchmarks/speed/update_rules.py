@@ -53,7 +53,7 @@ class Worker:
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         job = gosgd.Job(self._rank, directory.founders, self._rank, directory, supervised=True)
         exchange = gosgd.attach(model, optimizer, method="matrix", job=job, schedule="ring", rule=RULES[name])
-        exchange.publish_regularly(False)
+        exchange.snapshots.publish_regularly(False)
         self._trainings[name] = model, optimizer, exchange
 
     def peak_copies(self, name: str) -> float:

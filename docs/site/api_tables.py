@@ -14,7 +14,7 @@ _TABLE = re.compile(r"<!-- summary: \w+ -->.*?<!-- end -->", re.DOTALL)
 _MEMBERS = {
     "gosgd.Exchange": [
         ":members:",
-        ":private-members: _leave, _stay, _weights_ready, _record_move, _open_transport",
+        ":private-members: _leave, _stay, _weights_ready, _open_transport",
     ],
     "gosgd.GoSGD": [":members: rho"],
     "gosgd.AsyncDiLoCo": [":members: base, period"],

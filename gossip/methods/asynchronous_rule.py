@@ -40,8 +40,8 @@ class AsynchronousRule:
     def prepare(self) -> RuleRunner:
         """Return the runner, initializing the rule's state on first use and after a divergence."""
         exchange, runner = self._exchange, self.runner
-        if self._recoveries_at_init != exchange.recoveries:
-            self._recoveries_at_init = exchange.recoveries
+        if self._recoveries_at_init != exchange.guard.recovery.count:
+            self._recoveries_at_init = exchange.guard.recovery.count
             runner.start(exchange.steps, None)
             saved_state, self._saved_state = self._saved_state, None
             if saved_state is not None and runner.can_restore(saved_state, None):

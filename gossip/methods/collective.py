@@ -18,7 +18,14 @@ from gosgd.gossip.communication.deadline import Cancelled
 from gosgd.gossip.communication.membership.published_weights import PublishedWeights
 from gosgd.gossip.communication.transports.transfer_progress import show_progress
 from gosgd.gossip.methods.base import Exchange
+from gosgd.gossip.methods.collaborators.coordination import Coordination
+from gosgd.gossip.methods.collaborators.resumption import CheckpointStore, Resumption
+from gosgd.gossip.methods.collaborators.snapshots import Snapshots
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.runtime.job import COLLECTIVE_TIMEOUT_S
+from gosgd.gossip.runtime.lifecycle.evaluation_barrier import EvaluationBarrier
+from gosgd.gossip.runtime.lifecycle.stop_barrier import StopBarrier
+from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy, SynchronizedStopPolicy
 from gosgd.gossip.runtime.load_vote import LoadVote
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.simulation.central_all_reduce import central_all_reduce
@@ -35,22 +42,183 @@ _MIN_PIECE_BYTES, _MAX_PIECE_BYTES = 32 << 10, 32 << 20
 _SHORT_BYTES = 32
 
 
+class CollectiveSnapshots(Snapshots):
+    """Averages the weights of one step: through shared memory on one host, and with an all-reduce on several."""
+
+    _exchange: Collective
+    mean: Consensus | None = None  # the result of that all-reduce
+
+    def publish(self) -> None:
+        exchange = self._exchange
+        if exchange.job.hosts is None:
+            super().publish()
+            return
+        mean = exchange._average_weights(exchange.flat.vector.clone(), "the average to evaluate")
+        error = self._error_from_mean(iter_chunks(mean[: exchange.flat.parameter_size]))
+        # The other workers keep it too, so that `broadcast_weights` need not send it again.
+        self._keep(mean if exchange.evaluates() else mean.cpu(), error)
+
+    def publish_error_estimate(self) -> None:
+        self._keep(self._exchange.flat.vector, self._estimate_error())
+
+    def _keep(self, weights: Tensor, error: float) -> None:
+        self.mean = Consensus(weights, error, [self._exchange.steps] * self._exchange.job.workers)
+
+    def published(self, block: int = 0) -> list[PublishedWeights]:
+        return [snapshot for snapshot in super().published(block) if snapshot.step == self._exchange.steps]
+
+    def consensus(self) -> Consensus | None:
+        if self._exchange.job.hosts is None and self.mean is None:
+            return super().consensus()
+        consensus = self.mean if self._exchange.evaluates() else None
+        self.mean = None
+        central_weights = self._exchange.central()
+        return consensus if consensus is None or central_weights is None else consensus._replace(vector=central_weights)
+
+    def take_known_consensus(self) -> Tensor:
+        """Return the consensus weights as far as this worker knows them, in a CPU tensor that may be overwritten."""
+        own_weights, mean, self.mean = self._exchange.flat.vector, self.mean, None
+        if (central_weights := self._exchange.central()) is not None:
+            return central_weights.to("cpu", copy=True)
+        weights = own_weights if mean is None else mean.vector
+        return weights.to("cpu", copy=weights is own_weights)
+
+    def error_before_exchange(self) -> float | None:
+        if self._exchange.options.averages_gradients:
+            return None
+        return self.measure_error() if self._exchange.job.hosts is None else self._estimate_error()
+
+    def _estimate_error(self) -> float:
+        exchange = self._exchange
+        exchange.flat.check()
+        sample = sample_weights(exchange.flat).double()
+        if exchange.options.evaluates_global_weights():  # the sample may be larger than a compressed exchange
+            sample = count_sketch(sample)
+        mean = exchange._all_reduce(sample.clone()).div_(exchange.job.workers)
+        return sample_stride(exchange.flat) * float(exchange._all_reduce((sample - mean).square().sum()))
+
+    def measure_error(self) -> float:
+        """Return the sum of the workers' squared distances from their mean weights. All workers must call this."""
+        exchange, flat = self._exchange, self._exchange.flat
+        if exchange.job.workers == 1:
+            return 0.0
+        flat.check()
+        dtype = torch.promote_types(flat.vector.dtype, torch.float32)
+        chunks = (chunk.to(dtype, copy=True) for chunk in iter_chunks(flat.vector[: flat.parameter_size]))
+        return self._error_from_mean(exchange._all_reduce(chunk).div_(exchange.job.workers) for chunk in chunks)
+
+    def _error_from_mean(self, mean_chunks: Iterable[Tensor]) -> float:
+        weights = self._exchange.flat.vector[: self._exchange.flat.parameter_size]
+        error = torch.zeros((), dtype=torch.float64, device=weights.device)
+        for chunk, mean in zip(iter_chunks(weights), mean_chunks, strict=True):
+            error += (chunk.double() - mean).square().sum()
+        return float(self._exchange._all_reduce(error))
+
+
+class JointResumption(Resumption):
+    _exchange: Collective
+
+    def find_checkpoint[Checkpoint](self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
+        """Load a checkpoint from the same step on all workers. Rank 0 decides whether to resume, and from where."""
+        exchange = self._exchange
+        workers = exchange.job.workers
+        rank = exchange.job.rank
+        damaged: set[tuple[int, int]] = set()
+        while True:
+            common = store.newest_common(damaged) if resume and rank == 0 else None
+            choice = [-1] * (1 + workers) if common is None else [common[0], *common[1]]
+            step, *sources = self._shard.agree(*exchange.broadcast(choice))
+            if step < 0:
+                return None
+            checkpoint = store.read(step, sources[rank])
+            if checkpoint is not None and exchange.traits.equal_weights and not store.has_same_method(checkpoint):
+                checkpoint = store.read(step, sources[0])
+            failed = exchange.sum([checkpoint is None and other == rank for other in range(workers)])
+            if not any(failed):
+                return checkpoint
+            damaged |= {(step, source) for source, failure in zip(sources, failed, strict=True) if failure}
+
+    def first_step(self, own_step: int | None, job_step: int) -> int:
+        """Use rank 0's step, because checkpoints written by a gossip method can have different steps per worker."""
+        return self._exchange.broadcast([job_step])[0]
+
+
+class JointCoordination(Coordination):
+    _exchange: Collective
+
+    def gather_at_step(self, value: Any) -> list[Any]:
+        return self._exchange.gather(value)
+
+    def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None]) -> None:
+        """Evaluate now, or wait for the evaluating worker."""
+        self._exchange.sum([0])  # barrier: the weight snapshots must exist before they are averaged
+        with self.evaluating():
+            evaluate()
+
+    def evaluating(self) -> contextlib.AbstractContextManager[None]:
+        return super().evaluating() if self._exchange.job.workers == 1 else self._evaluation_barrier.evaluating()
+
+    @cached_property
+    def _evaluation_barrier(self) -> EvaluationBarrier:
+        job, timeout = self._exchange.job, self._exchange.options.collective_timeout()
+        timeout_s = COLLECTIVE_TIMEOUT_S if timeout is None else timeout.total_seconds()
+        return EvaluationBarrier(job.store("evaluation"), job.workers * self._shard.count, timeout_s)
+
+    def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> StopPolicy:
+        job = self._exchange.job
+        if job.workers == 1:
+            return super().stopping(interrupted, grace_s)
+        process = job.rank * self._shard.count + self._shard.index
+        barrier = StopBarrier(job.store("stop"), process, job.workers * self._shard.count, grace_s / 2)
+        return SynchronizedStopPolicy(self._shard, interrupted, barrier)
+
+    @contextlib.contextmanager
+    def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
+        exchange = self._exchange
+        if exchange.traits.equal_weights:
+            yield
+            return
+        if exchange.job.rank != source:
+            weights = exchange.snapshots.take_known_consensus()  # if they equal the source's, nothing is sent
+        with contextlib.nullcontext() if weights is None else exchange.flat.replaced(weights):
+            exchange._broadcast_vector(source, "the weights to evaluate")
+            exchange.flat.reshard()
+            yield
+
+    def evaluate_and_leave(
+        self, evaluate: Callable[[bool], None], all_leave: bool, timeout_s: float, stay: bool
+    ) -> bool:
+        self._exchange._keeps_group = True
+        is_last = self._departure.leave(timeout_s, stay)
+        evaluate(is_last)
+        self._exchange._keeps_group = False
+        self._exchange._leave_group()
+        return is_last
+
+
 class Collective(Exchange):
     """Exchange in which all workers execute the same torch.distributed operations."""
 
-    traits = LockstepTraits(shards=True)
+    traits: LockstepTraits = LockstepTraits(shards=True)
+    snapshots_class, resumption_class, coordination_class = CollectiveSnapshots, JointResumption, JointCoordination
+    snapshots: CollectiveSnapshots
     _group_users: ClassVar[WeakSet[Collective]] = WeakSet()
     """The instances that use a default process group created by gosgd. The last one to close destroys the group."""
     _joined_group = False
     _keeps_group = False
-    _is_leaving = False
     _collective_op_count = 0
     _saved_loads: Mapping[int, bool] = {}
-    _mean: Consensus | None = None  # in a multi-host job, the mean weights all-reduced by the last `publish`
     group: dist.ProcessGroup | None = None
     """Process group of the workers (None: the default group). With sharding, the ranks that hold the same shard."""
     side_groups: Mapping[str, dist.ProcessGroup] = {}
     """Extra process groups with the same ranks, by name, such as "overlap" for background transfers."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.counter.total_steps = self._total_steps
+
+    def _total_steps(self, earlier: bool = False) -> int:
+        return (self.steps if earlier else self.counter.process_steps) * self.job.workers
 
     @classmethod
     def create_side_groups(cls, options: MethodConfig, shard: Shard, workers: int) -> dict[str, dist.ProcessGroup]:
@@ -107,8 +275,8 @@ class Collective(Exchange):
 
     def _weights_ready(self) -> None:
         super()._weights_ready()
-        if self._load_watch is not None:
-            self._load_watch.loads.update(self._saved_loads)
+        if self.loads.watch is not None:
+            self.loads.watch.loads.update(self._saved_loads)
 
     @cached_property
     def _load_vote(self) -> LoadVote:
@@ -131,12 +299,12 @@ class Collective(Exchange):
     def _unsettled_loads(self) -> dict[str, Any]:
         """Return an entry for a `state_dict` that is saved between a load and the next step."""
         self.flat.before_write()
-        return {"loads": dict(self._load_watch.loads)} if self._load_watch and self._load_watch.loads else {}
+        return {"loads": dict(self.loads.watch.loads)} if self.loads.watch and self.loads.watch.loads else {}
 
     def _restore_loads(self, state: dict[str, Any]) -> None:
         self._saved_loads = state.get("loads", {})
-        if self._load_watch is not None:
-            self._load_watch.saved_loads = dict(self._saved_loads)
+        if self.loads.watch is not None:
+            self.loads.watch.saved_loads = dict(self._saved_loads)
 
     def _mean_in_step(self, vector: Tensor) -> Tensor:
         """Return the mean over the workers, without cancellation. `vector` may be overwritten."""
@@ -176,7 +344,7 @@ class Collective(Exchange):
         if self.job.hosts is None or not deadline.has_checkpoints:
             yield weights
             return
-        piece_bytes = weights.nbytes / (_FINAL_PIECES if self._is_leaving else _PIECES)
+        piece_bytes = weights.nbytes / (_FINAL_PIECES if self.departure.has_begun else _PIECES)
         piece_bytes = min(max(piece_bytes, _MIN_PIECE_BYTES), _MAX_PIECE_BYTES)
         piece_s = 0.0
         for piece in torch.split(weights, math.ceil(piece_bytes / weights.itemsize)):
@@ -193,50 +361,10 @@ class Collective(Exchange):
         job = self.job
         return show_progress(subject, total_bytes, enabled=job.hosts is not None and job.local_rank == 0)
 
-    def publish(self) -> None:
-        """Share the weights for evaluation: through shared memory on one host, or by all-reducing their mean."""
-        if self.job.hosts is None:
-            super().publish()
-            return
-        mean = self._average_weights(self.flat.vector.clone(), "the average to evaluate")
-        error = self._consensus_error_from_mean(iter_chunks(mean[: self.flat.parameter_size]))
-        # The other workers keep it too, so that `broadcast_weights` need not send it again.
-        self._mean = Consensus(mean if self.evaluates() else mean.cpu(), error, [self.steps] * self.job.workers)
-
     def count_step(self) -> None:
         super().count_step()
-        if self._mean is not None and not self.evaluates():
-            self._mean = None
-
-    def publish_error_estimate(self) -> None:
-        """Like `publish` on several hosts, if only the error of `consensus` is needed and not its weights."""
-        self._mean = Consensus(self.flat.vector, self._estimate_consensus_error(), [self.steps] * self.job.workers)
-
-    def _estimate_consensus_error(self) -> float:
-        self.flat.check()
-        sample = sample_weights(self.flat).double()
-        if self.options.evaluates_global_weights():  # the sample may be larger than a compressed exchange
-            sample = count_sketch(sample)
-        mean = self._all_reduce(sample.clone()).div_(self.job.workers)
-        return sample_stride(self.flat) * float(self._all_reduce((sample - mean).square().sum()))
-
-    def measure_consensus_error(self) -> float:
-        """Return the sum of the workers' squared distances from their mean weights. All workers must call this."""
-        if self.job.workers == 1:
-            return 0.0
-        self.flat.check()
-        weights = self.flat.vector[: self.flat.parameter_size]
-        dtype = torch.promote_types(weights.dtype, torch.float32)
-        chunk_copies = (chunk.to(dtype, copy=True) for chunk in iter_chunks(weights))
-        return self._consensus_error_from_mean(self._all_reduce(chunk).div_(self.job.workers) for chunk in chunk_copies)
-
-    def _consensus_error_from_mean(self, mean_chunks: Iterable[Tensor]) -> float:
-        """Sum the workers' squared distances from the mean weights, which are passed in chunks."""
-        weights = self.flat.vector[: self.flat.parameter_size]
-        error = torch.zeros((), dtype=torch.float64, device=weights.device)
-        for chunk, mean in zip(iter_chunks(weights), mean_chunks, strict=True):
-            error += (chunk.double() - mean).square().sum()
-        return float(self._all_reduce(error))
+        if self.snapshots.mean is not None and not self.evaluates():
+            self.snapshots.mean = None
 
     def _all_reduce(self, tensor: Tensor, group: dist.ProcessGroup | None = None) -> Tensor:
         """Sum a tensor over all workers in place, and return it. `group` defaults to `self.group`."""
@@ -252,26 +380,9 @@ class Collective(Exchange):
         work: dist.Work = dist.all_reduce(tensor, group=group or self.group, async_op=True)
         return work
 
-    def consensus(self) -> Consensus | None:
-        """Return the averaged model and the workers' squared distance from it, as of the last `publish`."""
-        if self.job.hosts is None and self._mean is None:
-            return super().consensus()
-        consensus = self._mean if self.evaluates() else None
-        self._mean = None
-        central_weights = self.central()
-        return consensus if consensus is None or central_weights is None else consensus._replace(vector=central_weights)
-
-    def published(self, block: int = 0) -> list[PublishedWeights]:
-        """Return slice number `block` of each worker's weight snapshot, ignoring snapshots from other steps."""
-        return [snapshot for snapshot in super().published(block) if snapshot.step == self.steps]
-
     def evaluates(self) -> bool:
         """Return whether this worker is the one that evaluates the averaged model."""
         return super().evaluates() if self.job.hosts is None else self.job.rank == 0
-
-    def total_steps(self, earlier: bool = False) -> int:
-        """Return the total local steps of all workers, each of which takes the same number."""
-        return (self.steps if earlier else self._process_steps) * self.job.workers
 
     def broadcast(self, numbers: Sequence[int]) -> list[int]:
         """Broadcast integers from rank 0. All workers must pass the same number of integers."""
@@ -304,43 +415,10 @@ class Collective(Exchange):
         self._all_reduce(rows.view(-1))
         return [row.tobytes() for row in rows.cpu().numpy()]
 
-    def gather_at_step(self, value: Any) -> list[Any]:
-        return self.gather(value)
-
-    def error_before_exchange(self) -> float | None:
-        if self.options.averages_gradients:
-            return None
-        return self.measure_consensus_error() if self.job.hosts is None else self._estimate_consensus_error()
-
-    @contextlib.contextmanager
-    def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
-        if self.job.rank != source:
-            weights = self._take_known_consensus()  # if they equal the source's, nothing is sent
-        with contextlib.nullcontext() if weights is None else self.flat.replaced(weights):
-            self._broadcast_vector(source, "the weights to evaluate")
-            self.flat.reshard()
-            yield
-
-    def _take_known_consensus(self) -> Tensor:
-        """Return the consensus weights as far as this worker knows them, in a CPU tensor that may be overwritten."""
-        mean, self._mean = self._mean, None
-        if (central_weights := self.central()) is not None:
-            return central_weights.to("cpu", copy=True)
-        weights = self.flat.vector if mean is None else mean.vector
-        return weights.to("cpu", copy=weights is self.flat.vector)
-
-    def evaluate_and_leave(
-        self, evaluate: Callable[[bool], None], all_leave: bool, timeout_s: float, stay: bool
-    ) -> bool:
-        with self.keeping_group():
-            is_last = self.leave(timeout_s, stay)
-            evaluate(is_last)
-        return is_last
-
     def average(self) -> None:
         """Average the weights of all workers with one all-reduce of the flat vector."""
         if self.job.workers > 1:
-            if self._is_leaving:
+            if self.departure.has_begun:
                 self._average_weights(self.flat.vector, "the final average")
             else:
                 self._all_reduce(self.flat.vector).div_(self.job.workers)
@@ -349,23 +427,11 @@ class Collective(Exchange):
 
     def _record_collective_move(self, do: str, **fields: Any) -> None:
         self._collective_op_count += 1
-        self._record_move(do, turn=self._collective_op_count, **fields)
-
-    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        self._is_leaving = True
-        return super().leave(timeout_s, stay)
+        self.tracer.write_back(do, turn=self._collective_op_count, **fields)
 
     def _leave(self, timeout_s: float) -> bool:
         self.average()
         return self._leave_group()
-
-    @contextlib.contextmanager
-    def keeping_group(self) -> Iterator[None]:
-        """Keep the process group alive until the `with` block ends, so all workers can evaluate after `leave`."""
-        self._keeps_group = True
-        yield
-        self._keeps_group = False
-        self._leave_group()
 
     def _leave_group(self) -> bool:
         """Leave the process group collectively. Return True on rank 0, which outputs the final model."""

@@ -4,9 +4,17 @@ import inspect
 
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
+from gosgd.gossip.methods.matrix import MatrixExchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.methods.p2p.options import PeerToPeerConfig
+
+
+def check_method_options(method: type[Exchange], options: MethodConfig, workers: int) -> None:
+    """Raise `UserError` if a method, which may be a user's subclass, cannot run with these options and workers."""
+    options.check(workers)
+    if issubclass(method, MatrixExchange):
+        method.check_exchanges(options, workers)
 
 
 def custom_class(method: type[Exchange], instance_methods_only: bool = False) -> type | None:

@@ -8,6 +8,7 @@ M workers' updates. The thesis adds them up, which moves w~ M times as far as on
 import contextlib
 import math
 from fractions import Fraction
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -119,7 +120,8 @@ class Downpour(ServerBased):
     @property
     def _marker(self) -> Path | None:
         """Holds the step of a checkpoint, as long as the server has not received its updates."""
-        return None if self.folder is None else self.folder / f"unpushed-{self.me.rank}"
+        folder = self.resumption.server_folder
+        return None if folder is None else folder / f"unpushed-{self.me.rank}"
 
     def _remove_marker(self) -> None:
         if self._marker is not None and self._may_have_marker:
@@ -175,12 +177,13 @@ class Downpour(ServerBased):
             return
         self._update_baseline.copy_(weights)
         self._has_unpushed_updates = False
-        self._count_push()
-        self._record_move("flush", at=version, parameters=parameter_numel, share=buffer_share, server_lr=server_lr)
+        self._count_push(self.steps)
+        self.tracer.write_back("flush", at=version, parameters=parameter_numel, share=buffer_share, server_lr=server_lr)
 
-    def _count_push(self) -> None:
+    def _count_push(self, step: int) -> None:
         self._remove_marker()
         self._push_count += 1
+        self._last_sent_step = step
 
     def _can_push_in_background(self) -> bool:
         """A trace and a simulation need the moment of the push. On a CPU, the thread would compete with training."""
@@ -200,18 +203,13 @@ class Downpour(ServerBased):
             torch.accelerator.set_device_index(weights.device.index)  # a new thread would otherwise open GPU 0
             copied.synchronize()
 
-        step = self.steps
-
-        def note_push() -> None:
-            self._count_push()
-            self._last_sent_step = step
-
         def keep_update() -> None:
             parameters = slice(self.flat.parameter_size)
             self._update_baseline[parameters] -= self._unscale(self.client.buffer.to(weights.device))[parameters]
             self._has_unpushed_updates = True
 
         server_lr, buffer_share = self.options.update_factor(workers), self.options.buffer_share(workers)
+        note_push = partial(self._count_push, self.steps)
         self.client.start_flush(buffer_share, server_lr, wait_for_copy, note_push, keep_update)
 
     def _fetch(self) -> None:
@@ -223,7 +221,7 @@ class Downpour(ServerBased):
         weights.copy_(self.client.buffer)
         self._update_baseline.add_(weights)
         self._fetch_count += 1
-        self._record_move("fetch", at=version)
+        self.tracer.write_back("fetch", at=version)
 
     def _finish(self) -> None:
         self.client.finish_flush()

@@ -7,7 +7,7 @@ values. Workers apply it at the same step (sync) or independently (async).
 from abc import abstractmethod
 from collections.abc import Sequence
 from fractions import Fraction
-from typing import Any, ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal, Self, cast
 
 import numpy as np
 import torch
@@ -16,7 +16,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gosgd.gossip.communication_matrices import CENTER, Elastic, Schedule, ServerMixing, SyncMixing, worker_rows
-from gosgd.gossip.methods.base import METHODS, Exchange, log
+from gosgd.gossip.methods.base import METHODS, Exchange, check_state, log
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import CollectiveConfig
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
@@ -106,7 +106,8 @@ class EASGD(Exchange):
     _elastic_update_count = 0
 
     def __new__(cls, *arguments: Any, **options: Any) -> EASGD:
-        return object.__new__(_CLASS_BY_MODE.get(options.get("mode", "sync"), EASGDSync) if cls is EASGD else cls)
+        method = cls.modes.get(options.get("mode", "sync"), EASGDSync) if cls is EASGD else cls
+        return cast(EASGD, object.__new__(method))
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -116,10 +117,6 @@ class EASGD(Exchange):
         self._elastic_input, self._pre_step_trace_fields = (
             (torch.empty_like(vector), {"order": "before"}) if before_gradient else (vector, {})
         )
-
-    @classmethod
-    def variant(cls, options: Any) -> type[Exchange]:
-        return _CLASS_BY_MODE[options.mode]
 
     def _weights_ready(self) -> None:
         super()._weights_ready()
@@ -132,15 +129,10 @@ class EASGD(Exchange):
             self._elastic_update_count += 1
         self._save_pre_step_weights()
 
-    def _remembers_weights(self) -> bool:
-        return True
-
-    def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
-        adopted = super()._adopt_loads(loads, is_last)
+    def _load_pre_step_weights(self, indices: Sequence[int]) -> None:
         if self._pre_step_trace_fields:
-            for span in (self.flat.spans[index] for index in adopted):
+            for span in (self.flat.spans[index] for index in indices):
                 self._elastic_input[span] = self.flat.vector[span]
-        return adopted
 
     def _save_pre_step_weights(self) -> None:
         if self._pre_step_trace_fields and (self.steps + 1) % self.options.tau == 0:
@@ -170,6 +162,7 @@ class EASGDSync(EASGD, Collective):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
+        self.loads.adopt = self._adopt_loads
         self._center = torch.empty_like(self.flat.vector)
         self._weight_sum = torch.empty_like(self.flat.vector)
         if self.job.rank == 0 and self.job.workers * self.alpha > 1:
@@ -187,11 +180,12 @@ class EASGDSync(EASGD, Collective):
             if self.job.workers > 1:
                 self._average_weights(self._center, "the initial weights")
                 self.job.clock.all_reduce(self._center.nbytes)
-        self._record_center(self._center)
+        self.tracer.center(self._center, self.steps)
 
     def _restart_tensors(self, indices: Sequence[int]) -> None:
         for span in (self.flat.spans[index] for index in indices):
             self._center[span] = self._mean_in_step(self.flat.vector[span].clone())
+        self._load_pre_step_weights(indices)
 
     def central(self) -> Tensor:
         return self._center
@@ -227,7 +221,7 @@ class EASGDSync(EASGD, Collective):
         return {"center": self._center} | self._unsettled_loads()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._check_state(state, "center")
+        check_state(self, state, "center")
         self._center.copy_(state["center"])
         self._restore_loads(state)
         self._center_restored = True
@@ -240,14 +234,16 @@ class EASGDAsync(EASGD, ServerBased):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._load_count = LoadCount(self._warn_about_load)
+        self._load_count = LoadCount(self.loads.warn)
 
     def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
         """Through the central weights, a worker that has yet to load would pull back those that have."""
         if self._joined and (spans := [self.flat.spans[index] for index in sorted(loads) if loads[index]]):
             self._load_count.add(spans, self.steps)
             self.client.load_tag = self._load_count.tag
-        return super()._adopt_loads(loads, is_last)
+        adopted = super()._adopt_loads(loads, is_last)
+        self._load_pre_step_weights(adopted)
+        return adopted
 
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh)
@@ -265,7 +261,8 @@ class EASGDAsync(EASGD, ServerBased):
         self._load_count.observe(self.client.newest_load, self.steps)
         self.client.load_tag = self._load_count.tag
         self.flat.vector.sub_(self.client.buffer.to(self.flat.vector.device), alpha=self.alpha)
-        self._record_move("elastic", alpha=self.alpha, at=version, **self._pre_step_trace_fields)
+        self._last_sent_step = self.steps
+        self.tracer.write_back("elastic", alpha=self.alpha, at=version, **self._pre_step_trace_fields)
 
 
-_CLASS_BY_MODE: dict[str, type[EASGD]] = {"sync": EASGDSync, "async": EASGDAsync}
+EASGD.modes = {"sync": EASGDSync, "async": EASGDAsync}

@@ -4,8 +4,7 @@ Every row of the mixing matrix is (0, 1/M, ..., 1/M): for plain SGD, averaging g
 Floating-point buffers, such as batch-norm statistics, are also averaged at every step.
 """
 
-import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import cached_property, partial
 from typing import Any, ClassVar, Literal
 
@@ -102,7 +101,7 @@ class FullySync(Collective):
         if self.job.workers == 1 or self.job.shard is not None:
             return model
         find_unused = self.options.find_unused_parameters
-        ddp_model = data_parallel(model, self._other_modules, self.group, find_unused, self.compression)
+        ddp_model = data_parallel(model, self.modules[1:], self.group, find_unused, self.compression)
         if self.job.is_large_simulation and self.flat.vector.is_cpu and self.compression is None:
             ddp_model.register_comm_hook(self.group, central_average_hook)
         return ddp_model
@@ -115,16 +114,16 @@ class FullySync(Collective):
     def _weights_ready(self) -> None:
         """Configure FSDP2 to average the gradients of a sharded model over all replicas."""
         super()._weights_ready()
-        self._runtime.added.harmless_reasons = {
+        self.added.harmless_reasons = {
             REASON_MODIFIED,
             OPTIMIZER_COPY,
         }  # do not warn that such tensors are not averaged, because all workers change them identically
-        self._runtime.added.stopping_reasons.discard(REASON_OUTSIDE_MODEL)  # master weights get averaged gradients
+        self.added.stopping_reasons.discard(REASON_OUTSIDE_MODEL)  # master weights get averaged gradients
         if self.job.shard is not None:
             self.options.check_unsharded()
             self._is_ddp_wrapped = True
             timed = partial(self.job.clock.recorder.during, "exchange")
-            for module in (self._model, *self._other_modules):
+            for module in self.modules:
                 average_gradients(module, self.group, self.job.workers, timed)
 
     def step(self) -> None:
@@ -164,7 +163,7 @@ class FullySync(Collective):
                 return sent_bytes
         if clock.simulated:
             if passes is None:
-                modules = nn.ModuleList([self._model, *self._other_modules])
+                modules = nn.ModuleList(self.modules)
                 passes = [list(filter(self.flat.exchanges, modules.parameters()))]
             for parameters in filter(None, passes):
                 clock.all_reduce_gradients(reversed(parameters), sent_bytes / nbytes)
@@ -182,10 +181,6 @@ class FullySync(Collective):
             self._check_wrapped()
             self.compression.load_state_dict(state["compression"])
 
-    @contextlib.contextmanager
-    def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
-        yield  # nothing to broadcast, because all workers have identical weights
-
     @cached_property
     def _parameter_bytes(self) -> int:
         return sum(shape.numel() for shape in self.flat.parameter_shapes.values()) * self.flat.vector.itemsize
@@ -199,4 +194,4 @@ class FullySync(Collective):
         """Return the bytes that this worker has sent in the all-reduces of gradients and buffers."""
         sizes = self._model_bytes, self._extra_bytes
         step_bytes, extra_bytes = (all_reduce_bytes(size, self.job.workers) for size in sizes)
-        return {"sent_bytes": self._process_steps * step_bytes + extra_bytes}
+        return {"sent_bytes": self.counter.process_steps * step_bytes + extra_bytes}

@@ -36,8 +36,8 @@ class NoExchange(Exchange):
 
     def _weights_ready(self) -> None:
         super()._weights_ready()
-        self._runtime.added.stopping_reasons.clear()  # the user wants the workers to train apart
-        self._runtime.added.compares_copies = False
+        self.added.stopping_reasons.clear()  # the user wants the workers to train apart
+        self.added.compares_copies = False
         self.publishing.allocate()  # shared memory through which the workers' final weights are averaged
 
     def step(self) -> None:
@@ -47,7 +47,7 @@ class NoExchange(Exchange):
         return {"sent_bytes": 0} | super().stats()
 
     def _leave(self, timeout_s: float) -> bool:
-        self.publish()
+        self.snapshots.publish()
         self.status.become_gone()
         if self.view.awaited_founders():
             return False  # a worker that is still starting up will compute the final model
@@ -56,8 +56,10 @@ class NoExchange(Exchange):
             return False
         if not self.job.directory.claim("last"):  # break the tie if two workers finish simultaneously
             return False
-        snapshots = self.published()
+        snapshots = self.snapshots.published()
         for block in range(self.transport.spec.blocks):
-            self.flat.vector[self.transport.spec.part(block)] = consensus_of(self.published(block))
-        self._record_move("blend", terms={worker_name(snapshot.member): 1 / len(snapshots) for snapshot in snapshots})
+            self.flat.vector[self.transport.spec.part(block)] = consensus_of(self.snapshots.published(block))
+        self.tracer.write_back(
+            "blend", terms={worker_name(snapshot.member): 1 / len(snapshots) for snapshot in snapshots}
+        )
         return True

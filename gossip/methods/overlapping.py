@@ -1,16 +1,15 @@
 """Base of the synchronous methods with `blocks`, `overlap_steps` and `compress`, and their one exchange path."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from fractions import Fraction
 from functools import cached_property, partial
-from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
 from gosgd.gossip.communication_matrices import Mix, MixingRule
-from gosgd.gossip.methods.collective import Collective
+from gosgd.gossip.methods.collective import Collective, CollectiveSnapshots
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.rules.execution.rule_mixing import RuleMixing
@@ -19,7 +18,6 @@ from gosgd.gossip.schedules.block_mixing import BlockMixing, PendingTransfer
 from gosgd.gossip.schedules.delayed_mixing import DelayedMixing
 from gosgd.gossip.schedules.neighbour_exchange import communicates_via_cpu
 from gosgd.gossip.schedules.streaming import blocks_by_lead
-from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.weight_means import summation_dtype
 from gosgd.utils.errors import UserError
@@ -36,21 +34,58 @@ def check_overlap(options: MethodConfig, rate: Fraction | float) -> None:
             f"got overlap_steps={overlap_steps}, expected at most {1 // rate}, because an exchange must end before the"
             f" next one starts; lower overlap_steps, or use tau={overlap_steps}"
         )
-    if options.trace != "off":
-        _check_traceable(options)
+    if options.trace != "off" and (obstacle := _find_trace_obstacle(options)):
+        raise UserError(obstacle)
 
 
-def _check_traceable(options: MethodConfig) -> None:
+def _find_trace_obstacle(options: MethodConfig) -> str | None:
     if options.exchange_delay():
-        raise UserError(
+        return (
             "got a trace with overlap_steps, expected trace: off or overlap_steps: 0; gosgd replay multiplies the"
             " current weights by each matrix, and cannot apply a delayed exchange"
         )
     if (blocks := options.streamed_blocks()) > 1:
-        raise UserError(
+        return (
             f"got a trace with blocks={blocks}, expected trace: off or blocks: 1; gosgd replay multiplies all weights"
             " by each matrix, and cannot apply it to one block"
         )
+    if isinstance(options, OverlappingConfig) and options.message_compression():
+        return "got a trace with compress, expected only one of them: gosgd replay cannot compress"
+    return None
+
+
+class GlobalSnapshots(CollectiveSnapshots):
+    """With `evaluate: global`, the consensus is the rule's global weights, which all workers already have."""
+
+    _exchange: Overlapping
+
+    def global_weights(self) -> Tensor | None:
+        """Return a copy of the global parameters, with this worker's buffers and any weights that were just loaded."""
+        exchange, flat = self._exchange, self._exchange.flat
+        if exchange._rules is None or not exchange.options.evaluates_global_weights():
+            return super().global_weights()
+        weights = flat.vector.clone()
+        with flat.replaced(weights):  # swaps, so `weights` gets what the runners write
+            for runner in exchange._rules.runners.values():
+                runner.load_global_weights()
+        for index, has_changed in exchange._unsettled_loads().get("loads", {}).items():
+            if has_changed:
+                weights[flat.spans[index]] = flat.vector[flat.spans[index]]
+        return weights
+
+    def publish_global_weights(self) -> list[int]:
+        """Like `publish`, but only buffers are averaged. Return the step of each block's last outer update."""
+        exchange, weights, error = self._exchange, self.global_weights(), self.error_before_exchange()
+        assert weights is not None and error is not None
+        if len(buffers := weights[exchange.flat.parameter_size :]):
+            mean = exchange._mean_in_step(buffers.clone())
+            buffers.copy_(mean.where(mean.isfinite(), buffers))  # the sum of a mask may overflow
+        self._keep(weights if exchange.evaluates() else weights.cpu(), error)
+        rule, start = exchange.options.exchanges(exchange.job.workers)[0], exchange._rule_start_step
+        return [
+            next((step for step in range(exchange.steps, start, -1) if rule.due(step - 1 + lead)), start)
+            for lead in exchange._blocks_of(exchange.flat.whole(weights).shape.numel())
+        ]
 
 
 class Overlapping(Collective):
@@ -59,9 +94,14 @@ class Overlapping(Collective):
     A method only plans each block's transfer, in `_plan_transfer`. A `BlockMixing` carries it out.
     """
 
+    snapshots_class = GlobalSnapshots
     _saved_transfer: dict[str, Any] | None = None
     _saved_rule_state: dict[str, Any] | None = None
     _rule_start_step = 0  # when the state was last initialized
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.tracer.obstacle = _find_trace_obstacle(self.options)
 
     @cached_property
     def _rules(self) -> RuleMixing | None:
@@ -77,7 +117,7 @@ class Overlapping(Collective):
             self.job,
             self.seed,
             self._start_all_reduce,
-            lambda line: self._show(line),
+            lambda line: self.show(line),
         )
 
     @cached_property
@@ -125,13 +165,10 @@ class Overlapping(Collective):
         # NCCL runs asynchronous operations on the group's own stream, where they would wait for the model's kernels.
         return {"overlap": shard.group_with_replicas(workers, timeout=options.collective_timeout(), high_priority=True)}
 
-    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        _check_traceable(self.options)
-        if self._rules is not None:
-            raise UserError("got a trace with compress, expected only one of them: gosgd replay cannot compress")
-        super().record(folder, updates, job_step)
-
     def _weights_ready(self) -> None:
+        if self.loads.adopt is None and (self._rules is not None or "overlap" in self.side_groups):
+            self.loads.adopt = self._adopt_loads
+            self.loads.keeps_overwrites = self._rules is None  # a delayed average sums to zero over the workers
         super()._weights_ready()
         if (group := self.side_groups.get("overlap")) is not None and not isinstance(self._mixing, DelayedMixing):
             # NCCL connects lazily in a group's first operation, so warm up with a collective that all ranks join.
@@ -168,12 +205,6 @@ class Overlapping(Collective):
         """Override this to describe a block's exchange, if a round ends `lead` steps from now."""
         return None
 
-    def _remembers_weights(self) -> bool:
-        return self._rules is not None or "overlap" in self.side_groups
-
-    def _keeps_overwrites(self) -> bool:
-        return self._rules is None  # the result of a delayed average sums to zero over the workers
-
     def _restart_tensors(self, indices: Sequence[int]) -> None:
         if isinstance(self._mixing, DelayedMixing):
             self._mixing.cancel([self.flat.spans[index] for index in indices])
@@ -203,38 +234,9 @@ class Overlapping(Collective):
 
     def average(self) -> None:
         """Average all models. A background exchange is applied first, or it would later make them differ again."""
-        self._settle_loads(ends_step=False)
+        self.loads.settle(ends_step=False)
         self._apply_transfer()
         super().average()
-
-    # ---- `evaluate: global`
-
-    def global_weights(self) -> Tensor | None:
-        """Return a copy of the global parameters, with this worker's buffers and any weights that were just loaded."""
-        if self._rules is None or not self.options.evaluates_global_weights():
-            return super().global_weights()
-        flat, weights = self.flat, self.flat.vector.clone()
-        with flat.replaced(weights):  # swaps, so `weights` gets what the runners write
-            for runner in self._rules.runners.values():
-                runner.load_global_weights()
-        for index, has_changed in self._unsettled_loads().get("loads", {}).items():
-            if has_changed:
-                weights[flat.spans[index]] = flat.vector[flat.spans[index]]
-        return weights
-
-    def publish_global_weights(self) -> list[int]:
-        """Like `publish`, but only buffers are averaged. Return the step of each block's last outer update."""
-        weights, error = self.global_weights(), self.error_before_exchange()
-        assert weights is not None and error is not None
-        if len(buffers := weights[self.flat.parameter_size :]):
-            mean = self._mean_in_step(buffers.clone())
-            buffers.copy_(mean.where(mean.isfinite(), buffers))  # the sum of a mask may overflow
-        self._mean = Consensus(weights if self.evaluates() else weights.cpu(), error, [self.steps] * self.job.workers)
-        rule, start = self.options.exchanges(self.job.workers)[0], self._rule_start_step
-        return [
-            next((step for step in range(self.steps, start, -1) if rule.due(step - 1 + lead)), start)
-            for lead in self._blocks_of(self.flat.whole(weights).shape.numel())
-        ]
 
     # ---- Checkpointing
 
@@ -275,7 +277,7 @@ class Overlapping(Collective):
         saved_state, self._saved_rule_state = self._saved_rule_state, None
         if (rules := self._rules) is None:
             if saved_state is not None and self.job.rank == 0:
-                self._show(
+                self.show(
                     "warning: the job resumes without its rule or compressor, and so without their state, error"
                     " feedback and exchanges in flight"
                 )
@@ -301,7 +303,7 @@ class Overlapping(Collective):
             for runner in rules.runners.values():
                 runner.start_from_mean(self._mean_of)
         if self.job.rank == 0:
-            self._show(
+            self.show(
                 f"warning: the rule's state is initialized again at step {self.steps}, with no error feedback or"
                 f" exchange in flight, because {num_missing} workers have no saved state for this rule, topology and"
                 " number of workers and blocks, and for this sharding"
@@ -327,7 +329,7 @@ class Overlapping(Collective):
             self._mixing.load_state_dict(saved_state if saved_state and num_usable == self.job.workers else {})
             transfer_is_lost = num_needed > 0 and num_usable < self.job.workers
         if transfer_is_lost and self.job.rank == 0:
-            self._show(
+            self.show(
                 f"warning: the job resumes at step {self.steps} without any overlapped exchange that was in flight; to"
                 " keep it, each worker must load its own exchange state, with the same step, number of workers,"
                 " overlap_steps and blocks"

@@ -9,12 +9,14 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, State, StopReason, WorkerId
 from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.communication.queue.mass import initial_masses
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
-from gosgd.gossip.communication.transports.remote.final_samples import FinalSamples
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.methods.base import Exchange, log
+from gosgd.gossip.methods.collaborators.departure import Departure
+from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.lifecycle.startup import (
     broadcast_initial_weights,
     check_reachable,
@@ -37,21 +39,91 @@ def poll_backoff_s(waited_s: float) -> float:
     return min(0.05, 0.001 + waited_s / 50)
 
 
+class PeerDeparture(Departure):
+    """Also finds the workers whose last weights are missing from the final model."""
+
+    _exchange: PeerExchange
+
+    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        """Leave the job. Exit at once if the weights never arrived, or if `stay` is False and `start` never ran."""
+        exchange = self._exchange
+        if stay:  # wait longer if workers outnumber CPUs, but not when preempted (`stay=False`), as time is limited
+            timeout_s *= oversubscription_factor(len(exchange.job.local_ranks))
+        else:
+            exchange.transport.deadline.limit(timeout_s)
+        expects_weights = exchange.guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
+        if not exchange.status.started and not stay and exchange.transport.capacity > 1:
+            exchange._weights_ready()
+        elif exchange.status.state != State.JOINING or expects_weights:
+            if not self.is_over:
+                peers = [one for one in exchange.queue.expected() if one.status.state in (State.ACTIVE, State.LEAVING)]
+                present = {peer.member for peer in peers if not exchange.transport.dead(peer.member)}
+                if super().leave(timeout_s, stay):
+                    self._find_missing_workers(present)
+                    exchange._restore_last_loads()
+            return exchange.holds_consensus
+        exchange.abandon()
+        return False
+
+    def _find_missing_workers(self, present: set[WorkerId]) -> None:
+        exchange, transport = self._exchange, self._exchange.transport
+        missing = {one.rank for one in transport.members() if self._is_missing(one, one in present)}
+        shard = exchange.job.shard or Shard()
+        exchange.missing_workers = ranks = [rank for rank in range(transport.capacity) if shard.any(rank in missing)]
+        if missing and not transport.deadline.has_checkpoints:
+            log.warning("the final model lacks the last weights of workers %s", ranks)
+            finishes = {one.rank: transport.status_of(one).finish for one in transport.members()}
+            exchange._finished_but_missing = [one for one in ranks if finishes.get(one) == StopReason.ALL_STEPS_DONE]
+
+    def _is_missing(self, worker_id: WorkerId, was_present: bool) -> bool:
+        """Return whether a worker took part in the end of the job, but its last weights have not arrived."""
+        exchange, transport = self._exchange, self._exchange.transport
+        status = transport.status_of(worker_id)
+        if worker_id in (exchange.me, *exchange._averaged_along_chain) or status.has_handed_over:
+            return False
+        if exchange.job.elastic and status.finish == StopReason.ALL_STEPS_DONE:  # each host has a final model
+            is_finishing = not (status.gone or transport.dead(worker_id) or transport.long_unreachable(worker_id))
+            if (is_finishing and not transport.deadline.has_passed) or status.final_model == FinalModel.HELD:
+                return False
+        has_stopped = status.finish in (StopReason.ALL_STEPS_DONE, exchange.status.finish)
+        return was_present or (has_stopped and status.process_steps > 0)
+
+
 class PeerExchange(Exchange):
     """Base class of `GoSGD`, `AsyncDiLoCo` and `PeerToPeer`. A subclass's options must include `start_timeout_s`.
 
     Attributes:
         queue: this worker's peers and its message channels to them.
+        initial: this worker's initial push-sum weight (mass), as a fixed-point integer.
     """
 
     traits = GossipTraits(shards=True)
-    keeps_loads = False
+    departure_class = PeerDeparture
     options: Any
     queue: Peers[Any]
-    _final_model_sharing: FinalModelSharing | None = None
     _averaged_along_chain: Sequence[WorkerId] = ()
     _finished_but_missing: Sequence[int] = ()
     _last_loads: Sequence[tuple[slice, Tensor]] = ()
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.initial = self._initial_mass()
+        self.status.set_initial_mass(self.initial)
+        self.guard.recovery.replace = self._replace_weights
+        self.loads.adopt, self.loads.are_kept = self._adopt_loads if self.transport.capacity > 1 else None, False
+
+    def _initial_mass(self) -> int:
+        """Return this worker's initial push-sum weight: an equal share, or zero if it restarted or joined late."""
+        # A sharded worker counts as restarted if any of its processes was, so that all shards get the same result.
+        was_restarted = (self.job.shard or Shard()).any(self.me.generation > 0)
+        initial_world_size = self.job.directory.founders
+        if was_restarted or self.me.rank >= initial_world_size:
+            return 0
+        return initial_masses(initial_world_size)[self.me.rank]
+
+    @abstractmethod
+    def _replace_weights(self) -> RecoveryResult:
+        """Replace diverged weights with healthy ones."""
 
     @abstractmethod
     def _maintain(self) -> None:
@@ -74,7 +146,7 @@ class PeerExchange(Exchange):
             interrupted: ends the wait when it returns True. If the weights have not arrived by then, this worker is
                 left out of the averaged model and `close` returns immediately.
         """
-        self._resume(steps)
+        self.counter.resume(steps)
         self._interrupted = interrupted
         if self.status.state == State.ACTIVE:  # already started by the first forward pass
             return False
@@ -84,7 +156,7 @@ class PeerExchange(Exchange):
         is_initial_worker = self.initial > 0 and not self.view.has_begun()
         if is_initial_worker:
             self.transport.appear()
-            keep_local_weights = steps > 0 and self.resumes_own_weights
+            keep_local_weights = steps > 0 and self.resumption.keeps_own_weights
             broadcast_initial_weights(
                 self.transport, self.queue.joining, self.flat.vector, keep_local_weights, deadline, interrupted, poll_s
             )
@@ -153,7 +225,7 @@ class PeerExchange(Exchange):
     def _continue_from_published(self) -> None:
         """After all workers have failed, continue from the newest shared weight snapshot, or from the local weights."""
         # Roll the job's step count back to this worker's checkpoint, unless a weight snapshot is found below.
-        retained_steps = self._steps_in_checkpoint()
+        retained_steps = self.counter.steps_in_checkpoint()
         self.status.set_earlier_steps(retained_steps)
         snapshot = self.publishing.newest_weights()
         if snapshot is not None:
@@ -161,31 +233,10 @@ class PeerExchange(Exchange):
             self.steps = snapshot.step
             retained_steps = self.view.status(snapshot.member).published_at * self.job.workers
             self._weights_ready()
-        lost = max(0, self.total_steps(earlier=True) - retained_steps)  # the total may miss other hosts' steps
+        lost = max(0, self.counter.total_steps(earlier=True) - retained_steps)  # the total may miss other hosts' steps
         self.status.set_lost_steps(lost + self.view.lost_steps())
         self._begin_with_own_weights()
         self.status.activate_with_local_weights()
-
-    def request_final_samples(self, interrupted: Callable[[], bool]) -> FinalSamples | None:
-        if self.options.evaluates_other_hosts and isinstance(self.transport, MultiHost) and not self.job.elastic:
-            return FinalSamples(self.transport, self.flat, interrupted)
-        return None
-
-    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job. Exit at once if the weights never arrived, or if `stay` is False and `start` never ran."""
-        if stay:  # wait longer if workers outnumber CPUs, but not when preempted (`stay=False`), as time is limited
-            timeout_s *= oversubscription_factor(len(self.job.local_ranks))
-        else:
-            self.transport.deadline.limit(timeout_s)
-        expects_weights = self._runtime.guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
-        if not self.status.started and not stay and self.transport.capacity > 1:
-            self._weights_ready()
-        elif self.status.state != State.JOINING or expects_weights:
-            if self._leave_and_find_missing_workers(timeout_s, stay):
-                self._restore_last_loads()
-            return self.holds_consensus
-        self.abandon()
-        return False
 
     def close(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
         holds_consensus = super().close(timeout_s, stay)
@@ -197,39 +248,6 @@ class PeerExchange(Exchange):
                 " so the consensus lacks them; resume from your last checkpoints",
             )
         return holds_consensus
-
-    def _leave_and_find_missing_workers(self, timeout_s: float, stay: bool) -> bool:
-        if self._left or self._closed:
-            return self.holds_consensus
-        peers = [peer for peer in self.queue.expected() if peer.status.state in (State.ACTIVE, State.LEAVING)]
-        present = {peer.member for peer in peers if not self.transport.dead(peer.member)}
-        if super().leave(timeout_s, stay):
-            missing = {one.rank for one in self.transport.members() if self._is_missing(one, one in present)}
-            shard = self.job.shard or Shard()
-            self.missing_workers = [rank for rank in range(self.transport.capacity) if shard.any(rank in missing)]
-            if missing and not self.transport.deadline.has_checkpoints:
-                log.warning("the final model lacks the last weights of workers %s", self.missing_workers)
-                finishes = {one.rank: self.transport.status_of(one).finish for one in self.transport.members()}
-                self._finished_but_missing = [
-                    rank for rank in self.missing_workers if finishes.get(rank) == StopReason.ALL_STEPS_DONE
-                ]
-        return self.holds_consensus
-
-    def _is_missing(self, worker_id: WorkerId, was_present: bool) -> bool:
-        """Return whether a worker took part in the end of the job, but its last weights have not arrived."""
-        transport = self.transport
-        status = transport.status_of(worker_id)
-        if worker_id in (self.me, *self._averaged_along_chain) or status.has_handed_over:
-            return False
-        if self.job.elastic and status.finish == StopReason.ALL_STEPS_DONE:  # each host has a final model
-            is_finishing = not (status.gone or transport.dead(worker_id) or transport.long_unreachable(worker_id))
-            if (is_finishing and not transport.deadline.has_passed) or status.final_model == FinalModel.HELD:
-                return False
-        has_stopped = status.finish in (StopReason.ALL_STEPS_DONE, self.status.finish)
-        return was_present or (has_stopped and status.process_steps > 0)
-
-    def _remembers_weights(self) -> bool:
-        return self.transport.capacity > 1
 
     def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
         """Keep what was loaded after the last step. Before that, the workers have no step in common."""
@@ -244,7 +262,7 @@ class PeerExchange(Exchange):
 
     def _restore_last_loads(self) -> None:
         """If all workers have ended by loading the same weights, undo the effect of the older messages on them."""
-        if self._load_watch is None:
+        if self.loads.watch is None:
             return
         statuses = [self.view.status(worker) for worker in self.view.members()]
         notices = {status.load_notice for status in statuses if status.finish == StopReason.ALL_STEPS_DONE}
@@ -253,9 +271,9 @@ class PeerExchange(Exchange):
                 self.flat.vector[span] = values
             self.flat.reshard()
         elif any(notice & 1 for notice in notices) and not all(notices):
-            self._load_watch.warn("weights were loaded before close(), but not on all workers")
-        elif any(notice & 1 for notice in notices) and not self.keeps_loads:
-            self._reject_load("the workers loaded different weights after their last step")
+            self.loads.watch.warn("weights were loaded before close(), but not on all workers")
+        elif any(notice & 1 for notice in notices) and not self.loads.are_kept:
+            self.loads.reject("the workers loaded different weights after their last step")
         self._last_loads = ()
 
     def _stay(self, timeout_s: float) -> None:
@@ -266,8 +284,7 @@ class PeerExchange(Exchange):
         timeout = TransferTimeout(self.transport, timeout_s)
         while not self._interrupted():
             self.answer()
-            if self.after_late_answer is not None:
-                self.after_late_answer()
+            self.departure.after_late_answer()
             training_peers = [
                 peer for peer in self.queue.expected() if not peer.status.finished and peer.state() < State.LEAVING
             ]
@@ -288,15 +305,10 @@ class PeerExchange(Exchange):
         if not (isinstance(self.transport, MultiHost) and self.job.elastic):
             return leave(timeout_s)
         sharing = FinalModelSharing(self.transport, self.flat.vector, lambda: self._interrupted())
-        self._final_model_sharing = sharing
+        self.departure.on_disconnect.append(sharing.serve)
         if self.status.finish == StopReason.ALL_STEPS_DONE:
             sharing.request()
         return sharing.share(leave(timeout_s), timeout_s)
-
-    def _close_transport(self) -> None:
-        if self._final_model_sharing is not None:
-            self._final_model_sharing.serve()
-        super()._close_transport()
 
     def _answer_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
         timeout = TransferTimeout(self.transport, timeout_s)

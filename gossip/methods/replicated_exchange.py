@@ -26,8 +26,6 @@ class ReplicatedExchange(Replication):
         holds_consensus: after `close`, True in all processes of the worker that holds the final averaged model.
     """
 
-    exchanges_further_tensors = False
-
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.steps = 0
@@ -37,18 +35,18 @@ class ReplicatedExchange(Replication):
         self._has_stepped = False
         self._closed = False
         if self.exchange is not None:  # all DDP ranks must call `start` together
-            self.exchange.defer_start()
+            self.exchange.hooks.defer_start()
         self._start_hook = BeforeTrainingPass(self.modules, lambda: self._started or self.start())
 
     def watch(self, optimizer: Optimizer) -> None:
         """Register an optimizer, to warn if it trains tensors that are not averaged between workers."""
         if self.exchange is not None:
-            self.exchange.watch(optimizer)
+            self.exchange.hooks.watch(optimizer)
 
     def step_after(self, optimizer: Optimizer) -> None:
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
         if self.exchange is not None:
-            self.exchange.warn_of_skipped_steps(optimizer)
+            self.exchange.hooks.warn_of_skipped_steps(optimizer)
         self._hooks += after_each_eager_step(optimizer, self.step)
 
     def defer_start(self) -> None:
@@ -64,7 +62,7 @@ class ReplicatedExchange(Replication):
         self._started = True
         self._start_hook.remove()
         received_weights, self.steps, self.job_step = self.on_first(
-            lambda exchange: (exchange.start(steps, interrupted), exchange.steps, exchange.job_step)
+            lambda exchange: (exchange.start(steps, interrupted), exchange.steps, exchange.counter.job_step)
         )
         return received_weights
 
@@ -77,7 +75,7 @@ class ReplicatedExchange(Replication):
 
         def step(exchange: Exchange) -> tuple[int, int]:
             exchange.step()
-            return exchange.steps, exchange.job_step
+            return exchange.steps, exchange.counter.job_step
 
         if not self._has_stepped:
             self._has_stepped = self._started = True  # the exchange starts by itself if it has not yet
@@ -112,8 +110,8 @@ class ReplicatedExchange(Replication):
         return self.on_first(lambda exchange: exchange.progress(total_steps))
 
     def total_steps(self, earlier: bool = False) -> int:
-        """Return the local steps of all workers together; see `Exchange.total_steps`."""
-        return self.on_first(lambda exchange: exchange.total_steps(earlier))
+        """Return the local steps of all workers together, with `earlier` also those before a resume."""
+        return self.on_first(lambda exchange: exchange.counter.total_steps(earlier))
 
     def evaluates(self) -> bool:
         """Return whether this worker is the one that evaluates the averaged model."""

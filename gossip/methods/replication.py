@@ -16,7 +16,7 @@ from torch.utils.hooks import RemovableHandle
 
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.compression.ddp_hooks import GradientCompression
-from gosgd.gossip.methods.base import Exchange
+from gosgd.gossip.methods.base import Exchange, implementation
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.fully_sync import FullySync, FullySyncConfig
 from gosgd.gossip.methods.gosgd.exchange import GoSGD
@@ -37,11 +37,6 @@ from gosgd.gossip.weights.weight_means import average_in_group
 from gosgd.utils.errors import UserError
 
 _BROADCAST_ERRORS = (UserError, DivergedError, JobOverError, TimeoutError)
-
-
-def supports_replication(method: type[Exchange]) -> bool:
-    """Return whether an exchange method allows each worker to be a DDP group of several processes."""
-    return method.traits.supports_replication()
 
 
 class Replication:
@@ -77,9 +72,9 @@ class Replication:
         **options: Any,
     ) -> None:
         self.options = method.Options.of(**options)
-        method = method.variant(self.options)
+        method = implementation(method, self.options)
         self.modules = [model] if isinstance(model, nn.Module) else list(model)
-        if not supports_replication(method):
+        if not method.traits.supports_replication():
             raise UserError(
                 f"{method.__name__} does not support a worker of several processes; use one process per worker, or"
                 " another method"
@@ -153,7 +148,7 @@ class Replication:
         """Build the `Exchange` through which this process represents the whole multi-process worker."""
         job = dataclasses.replace(job or Job.from_environment(self.shard), shard=None)
         self.exchange = method(self.modules, job=job, seed=seed, **options)
-        self.exchange.exchange_only_vector()
+        self.exchange.added.exchanges_added_tensors = False
         return job.rank, job.workers, self.exchange.flat.fingerprint
 
     def wrap(self, model: nn.Module, find_unused_parameters: bool = False) -> nn.Module:
@@ -233,7 +228,7 @@ class Replication:
             for hook in self._update_hooks:
                 hook.take_over_scaling()
         else:
-            message = value, flat.take_changes(), exchange.lr_factor, exchange.recoveries
+            message = value, flat.take_changes(), exchange.lr_factor, exchange.guard.recovery.count
         value, changed_ranges, self._lr_factor, recoveries = self._broadcast(message)
         self._lr_scaling.prepare_replay(self._lr_factor)
         for start, stop in changed_ranges:

@@ -4,7 +4,6 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, Literal
 
 from pydantic import Field
@@ -18,10 +17,11 @@ from gosgd.gossip.communication.queue.copy_backends import Streams
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.transfer_progress import show_progress
-from gosgd.gossip.methods.base import Exchange
+from gosgd.gossip.methods.base import Exchange, check_state
+from gosgd.gossip.methods.collaborators.snapshots import Snapshots
+from gosgd.gossip.methods.construction import vector_spec
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
-from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.runtime.traits.with_server import ParameterServerTraits
 from gosgd.gossip.weights.consensus_error import Consensus
 
@@ -42,6 +42,31 @@ class ServerBasedConfig(MethodConfig):
     snapshot_s: float = Field(default=30.0, ge=0)
 
 
+class ServerSnapshots(Snapshots):
+    """Remote workers also send their snapshots asynchronously to the server's host."""
+
+    _exchange: ServerBased
+    _publishes_samples = False
+
+    def publish(self) -> None:
+        super().publish()
+        exchange = self._exchange
+        if exchange._remote and exchange._joined and not exchange.guard.recovery.pending:
+            job_step = self._counter.job_step
+            exchange.client.publish(exchange.flat.vector, exchange.steps, job_step, self._publishes_samples)
+
+    def publish_error_estimate(self) -> None:
+        """Like `publish`, but from now on only a sample crosses the network. All workers must use the same call."""
+        self._publishes_samples = True
+        self.publish()
+
+    def consensus(self) -> Consensus | None:
+        if not self._publishes_samples:
+            return super().consensus()
+        center = self._exchange.central()
+        return None if center is None else self._exchange.publishing.estimate_error(self.published, center)
+
+
 class ServerBased(Exchange):
     """Base class of methods in which workers exchange asynchronously with a parameter server.
 
@@ -50,14 +75,12 @@ class ServerBased(Exchange):
 
     Attributes:
         client: the parameter server client, available after `start`.
-        folder: directory for the server's checkpoints; see `store_center_in`.
     """
 
     traits: ParameterServerTraits = ParameterServerTraits(averages_published=False)
     options: ServerBasedConfig
     client: CentralClient
-    folder: Path | None = None
-    _publishes_samples = False
+    snapshots_class = ServerSnapshots
     _streams: Streams | None = None  # on a GPU
     _last_sent_step = 0
 
@@ -68,13 +91,9 @@ class ServerBased(Exchange):
         self._stop_server: Callable[[], None] = lambda: None
         hosts = self.job.hosts
         self._remote = hosts if hosts is not None and 0 not in hosts.local_ranks else None  # None on the server's host
-
-    @classmethod
-    def traits_for(cls, name: str, options: Any) -> MethodTraits:
-        """Return the traits for a launcher, which restarts a failed server only if `server_loss` says so."""
-        traits = cls.traits.named(name)
-        traits.restarts_server = options.server_loss == "restart"
-        return traits
+        self.counter.total_steps, self.counter.last_sent_step = self._total_steps, lambda: self._last_sent_step
+        self.guard.recovery.replace, self.loads.adopt = self._replace_weights, self._adopt_loads
+        self.departure.on_release.append(self._disconnect)
 
     def _open_transport(self) -> Transport:
         """Open this worker's shared memory. With several hosts, read its restart count from the rendezvous store."""
@@ -82,12 +101,7 @@ class ServerBased(Exchange):
         rank = self.job.rank
         if hosts is None:
             return super()._open_transport()
-        return SharedMemory(self.job.directory, rank, self._vector_spec(), hosts.next_generation(rank))
-
-    def store_center_in(self, folder: Path) -> bool:
-        """Set the directory for the server's checkpoints of the central weights. Call this before `start`."""
-        self.folder = folder
-        return True
+        return SharedMemory(self.job.directory, rank, vector_spec(self.options, self.flat), hosts.next_generation(rank))
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Start the server if this worker is responsible for it, wait for all workers, and fetch the central weights.
@@ -115,12 +129,12 @@ class ServerBased(Exchange):
             previous_steps = [self.view.status(worker_id).step for worker_id in self.me.predecessors()]
             steps = max(self.client.before[0], *previous_steps)
         if self._joined:
-            self._loaded_job_step = self._loaded_job_step or self.client.job_step
+            self.counter.loaded_job_step = self.counter.loaded_job_step or self.client.job_step
             self._enter(steps, steps == 0 or was_restarted)
             self._loaded = {}  # frees up to two model-sized vectors of device memory
         super().start(steps, interrupted)
         if self._joined:
-            self._record_center(self.client.buffer)
+            self.tracer.center(self.client.buffer, self.steps)
         return was_restarted and self._joined
 
     def _enter(self, steps: int, fresh: bool) -> None:
@@ -134,20 +148,8 @@ class ServerBased(Exchange):
         if version is None:  # interrupted while the server was down
             return RecoveryResult.PENDING
         self._enter(self.steps, fresh=True)
-        self._record_move("fetch", at=version)
+        self.tracer.write_back("fetch", at=version)
         return RecoveryResult.DONE if self.flat.nonfinite() is None else RecoveryResult.IMPOSSIBLE
-
-    def _record_move(self, do: str, **fields: Any) -> None:
-        super()._record_move(do, **fields)
-        if do != "fetch":
-            self._last_sent_step = self.steps
-
-    @property
-    def last_sent_step(self) -> int:
-        return self._last_sent_step
-
-    def _remembers_weights(self) -> bool:
-        return True
 
     def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
         """Overwrite the central weights. As an update, the change would be added once for each worker."""
@@ -161,8 +163,8 @@ class ServerBased(Exchange):
 
     def _may_send(self) -> bool:
         """Return False if the weights had diverged. The GPU sync is free, since a server request needs one anyway."""
-        recoveries_before = self._runtime.guard.recovery.count
-        return self.check_weights() and self._runtime.guard.recovery.count == recoveries_before
+        recoveries_before = self.guard.recovery.count
+        return self.check_weights() and self.guard.recovery.count == recoveries_before
 
     def _start_server(self) -> Callable[[], bool]:
         """Start the server if this worker is responsible for it, and return a liveness check for the server."""
@@ -171,7 +173,7 @@ class ServerBased(Exchange):
             launcher_pid = os.getppid()
             return lambda: os.getppid() == launcher_pid
         if job.workers == 1:
-            server = Server(job.directory, folder=self.folder)
+            server = Server(job.directory, folder=self.resumption.server_folder)
             thread = threading.Thread(target=server.run, name="gosgd-server", daemon=True)
             thread.start()
 
@@ -183,7 +185,9 @@ class ServerBased(Exchange):
             return thread.is_alive
         if job.rank == 0:
             max_restarts = MAX_RESTARTS if self.options.server_loss == "restart" else 0
-            return ServerProcess(job.directory, job.server, self.folder, max_restarts, job.hosts).alive
+            return ServerProcess(
+                job.directory, job.server, self.resumption.server_folder, max_restarts, job.hosts
+            ).alive
         return lambda: not any(worker_id.rank == 0 and self.view.dead(worker_id) for worker_id in self.view.members())
 
     def central(self) -> Tensor | None:
@@ -225,26 +229,9 @@ class ServerBased(Exchange):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`; call it before `start`."""
         if state.keys() - {"job_step", "updates", "updates_version"}:
-            self._check_state(state, "center")
+            check_state(self, state, "center")
         self._loaded = state
-        self._loaded_job_step = state.get("job_step", 0)
-
-    def publish(self) -> None:
-        """Share a weight snapshot for evaluation. Remote workers also send it asynchronously to the server's host."""
-        super().publish()
-        if self._remote and self._joined and not self._runtime.guard.recovery.pending:
-            self.client.publish(self.flat.vector, self.steps, self.job_step, self._publishes_samples)
-
-    def publish_error_estimate(self) -> None:
-        """Like `publish`, but from now on only a sample crosses the network. All workers must use the same call."""
-        self._publishes_samples = True
-        self.publish()
-
-    def consensus(self) -> Consensus | None:
-        if not self._publishes_samples:
-            return super().consensus()
-        center = self.central()
-        return None if center is None else self.publishing.estimate_error(self.published, center)
+        self.counter.loaded_job_step = state.get("job_step", 0)
 
     def evaluates(self) -> bool:
         """Return whether this worker evaluates. In a job on several hosts, only workers on the server's host can."""
@@ -252,9 +239,8 @@ class ServerBased(Exchange):
             return super().evaluates()
         return not self._remote and self.view.evaluates(self.me, among=self.job.local_ranks)
 
-    def total_steps(self, earlier: bool = False) -> int:
-        """Return the local steps of all workers together."""
-        return self.client.total_steps(earlier) if self._remote and self._joined else super().total_steps(earlier)
+    def _total_steps(self, earlier: bool = False) -> int:
+        return (self.client if self._remote and self._joined else self.view).total_steps(earlier)
 
     def _finish(self) -> None:
         """Hook that sends any pending updates to the server before this worker leaves."""
@@ -269,7 +255,7 @@ class ServerBased(Exchange):
             self._wait_for_others(timeout_s)
         if self.client.leave() and (version := self.client.fetch()) is not None:
             self.flat.vector.copy_(self.client.buffer)
-            self._record_move("fetch", at=version)
+            self.tracer.write_back("fetch", at=version)
             return True
         self._disconnect()
         return False
@@ -281,11 +267,6 @@ class ServerBased(Exchange):
             if self._interrupted():
                 deadline.limit(timeout_s)
             time.sleep(_POLL_INTERVAL_S)
-
-    def release(self, last: bool) -> None:
-        """Disconnect from the parameter server and release the shared memory."""
-        self._disconnect()
-        super().release(last)
 
     def _disconnect(self) -> None:
         if self._joined:

@@ -15,6 +15,7 @@ from gosgd.gossip.weights.added_tensors import (
 )
 from gosgd.gossip.weights.sharded_replicas import local_part
 from gosgd.gossip.weights.tensor_pieces import checksum
+from gosgd.gossip.weights.weight_checks import CHECK_INTERVAL, WeightChecks
 
 _log = logging.getLogger("gosgd")
 _SEARCH_INTERVAL_STEPS = 20
@@ -34,6 +35,7 @@ class AddedTensorSearch:
     """Reports tensors that change during training but are not exchanged between the workers.
 
     Attributes:
+        exchanges_added_tensors: whether the method exchanges them after all.
         harmless_reasons: `AddedTensor.reason` values that need no warning, because such tensors stay equal on all
             workers.
         stopping_reasons: those that stop the job. For the others, the copies may well be equal, or meant to differ.
@@ -49,6 +51,7 @@ class AddedTensorSearch:
         self._first_checksums: dict[str, int] = {}
         self._modified: dict[str, AddedTensor] = {}
         self.tensors = tensors
+        self.checks = WeightChecks(tensors.flat, job.rank, job.checks)
         self.harmless_reasons: set[str] = set()
         self.stopping_reasons = set(_FIXES)
 
@@ -64,12 +67,22 @@ class AddedTensorSearch:
                 tensor.data.copy_(values[name])
 
     def after_step(self, process_steps: int) -> None:
+        self.checks.stop_counting()
+        if process_steps % CHECK_INTERVAL == 0 and not self.exchanges_added_tensors:
+            self.checks.check_all_exchanged()
         is_early_step = process_steps in (1, 2, 4, 8, 16)
         if is_early_step or process_steps % _SEARCH_INTERVAL_STEPS == 0:
             compare_values = is_early_step or process_steps % _FROZEN_CHECK_INTERVAL_STEPS == 0
             self.update(compare_values)
             if compare_values and self.compares_copies and REASON_MODIFIED not in self.harmless_reasons:
                 self._compare_copies(process_steps)
+
+    def after_training(self, steps: int) -> None:
+        if steps == 0 and self._job.workers > 1:  # resuming a finished job does not warn, since `steps` is restored
+            self.checks.report_no_steps()
+        self.update(compare_values=True)
+        if not self.exchanges_added_tensors:
+            self.checks.warn_if_incomplete()
 
     def _compare_copies(self, process_steps: int) -> None:
         """A single number is left out, because it may follow the job's step, at which asynchronous workers differ."""

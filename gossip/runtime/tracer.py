@@ -8,36 +8,43 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.runtime.trace import TraceRecorder
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.utils.errors import UserError
 
 
 class Tracer:
-    """Forwards weight changes to a `TraceRecorder`. All methods are no-ops until `begin` is called.
+    """Forwards weight changes to a `TraceRecorder`. Nothing is recorded until `begin` is called.
 
     Attributes:
         lr_factor: returns the learning-rate multiplier that the exchange method applied to the last update.
+        obstacle: why the method cannot be traced, if so.
     """
 
-    def __init__(self, member: WorkerId, flat: FlatParameters, workers: int) -> None:
-        self._worker_id = member
+    def __init__(self, transport: Transport, flat: FlatParameters, workers: int) -> None:
+        self._worker_id, self._status = transport.me, transport.status
         self._flat = flat
         self._workers = workers
         self._recorder: TraceRecorder | None = None
         self.lr_factor: Callable[[], float] = lambda: 1.0
+        self.obstacle: str | None = None
 
     @property
     def on(self) -> bool:
         """Whether a trace is being written."""
         return self._recorder is not None
 
-    def begin(self, folder: Path, updates: bool, job_step: Callable[[], int] | None) -> None:
-        """Create the files of the trace; see `TraceRecorder` for the arguments.
+    def begin(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
+        """Record this worker's exchanges for `gosgd replay`; see `TraceRecorder` for the arguments.
 
         Raises:
-            UserError: NumPy does not support the dtype of the weights.
+            UserError: the method cannot be traced, the worker has started, or NumPy lacks the dtype of the weights.
         """
+        if self.obstacle is not None:
+            raise UserError(self.obstacle)
+        if self._status.started:
+            raise UserError(f"the exchange had started (at step {self._status.step}); begin a trace before that")
         dtype = self._flat.vector.dtype
         if dtype == torch.bfloat16:
             raise UserError(
@@ -71,6 +78,11 @@ class Tracer:
         """Record a communication event, such as sending or merging weights. `TraceRecorder.move` lists the fields."""
         if self._recorder is not None:
             self._recorder.move(event_type, self._flat.vector, **fields)
+
+    def write_back(self, event_type: str, **fields: Any) -> None:
+        """Pass a change of `flat.vector` on to the model's tensors, and record it as a `move`."""
+        self._flat.write_back()
+        self.move(event_type, **fields)
 
     def end(self) -> None:
         """Record the final weights and close the files."""

@@ -41,7 +41,7 @@ class AddedTensorFinder:
     """Finds parameters and optimizer-held weight copies that `FlatParameters` does not cover."""
 
     def __init__(self, flat: FlatParameters, modules: Sequence[nn.Module]) -> None:
-        self._flat = flat
+        self.flat = flat
         self._modules = modules
         self._initial_samples: dict[str, Tensor] = {}
         self._modified_names: set[str] = set()
@@ -54,8 +54,8 @@ class AddedTensorFinder:
         Args:
             compare_values: whether to check frozen parameters for changes, which synchronizes the device.
         """
-        self._flat.reshard()
-        local_ids = self._flat.local_ids()
+        self.flat.reshard()
+        local_ids = self.flat.local_ids()
         names_by_id: dict[int, str] = {}
         added_tensors = []
         for index, module in enumerate(self._modules):
@@ -63,7 +63,7 @@ class AddedTensorFinder:
                 if id(parameter) in names_by_id or id(parameter) in local_ids:
                     continue
                 names_by_id[id(parameter)] = name
-                if not self._flat.exchanges(parameter) and _is_dense_float(parameter):
+                if not self.flat.exchanges(parameter) and _is_dense_float(parameter):
                     reason = self._exchange_reason(name, parameter, compare_values)
                     added_tensors.append(AddedTensor(name, partial(_identity, parameter), reason))
         for index, optimizer in enumerate(self.optimizers):
@@ -82,10 +82,10 @@ class AddedTensorFinder:
 
     def buffers_of_other_dtypes(self) -> Iterator[AddedTensor]:
         """Yield the model's saved floating-point buffers that do not fit into the flat vector."""
-        model, local_ids = self._modules[0], self._flat.local_ids()
+        model, local_ids = self._modules[0], self.flat.local_ids()
         for name, buffer in model.named_buffers():
             is_apart = (
-                _is_dense_float(buffer) and buffer.dtype != self._flat.vector.dtype and id(buffer) not in local_ids
+                _is_dense_float(buffer) and buffer.dtype != self.flat.vector.dtype and id(buffer) not in local_ids
             )
             owner, _, key = name.rpartition(".")
             if is_apart and key in model.get_submodule(owner).state_dict(keep_vars=True):

@@ -111,7 +111,7 @@ def load_yaml_job(
         run=run,
         loaded=loaded_config,
         exchange=exchange,
-        method_traits=method.traits_for(run.exchange.method, exchange),
+        method_traits=method.traits.for_job(run.exchange.method, exchange),
         limits=limits_from_options(run.run, run.train.threads),
         nodes=nodes,
         workers_per_node=workers_per_node,

@@ -118,10 +118,10 @@ class ExchangeTester:
             if vector.min() != vector.max():
                 raise RuntimeError("a message was corrupted")
             time.sleep(_STEP_SLEEP_S)
-        is_last_worker = exchange.leave()
+        is_last_worker = exchange.departure.leave()
         mass_audit = audit(exchange.transport, WORKERS) if is_last_worker else None
         num_received = int(exchange.stats()["received"] or 0)
-        exchange.release(is_last_worker)
+        exchange.departure.release(is_last_worker)
         if mass_audit is not None and (mass_audit.total != TOTAL_MASS or mass_audit.lost):
             raise RuntimeError(
                 f"the push-sum weights add up to {mass_audit.total / TOTAL_MASS:g}, of which"

@@ -17,6 +17,8 @@ from gosgd.configs.loader import RECIPES, recipes, validate
 from gosgd.configs.user_code_location import format_user_error, is_user_error
 from gosgd.configs.user_components import import_callable, signature
 from gosgd.gossip.methods import METHODS, Exchange
+from gosgd.gossip.methods.base import implementation
+from gosgd.gossip.methods.custom_code import check_method_options
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -258,13 +260,13 @@ def exchange_options(loaded: LoadedConfig[RunConfig]) -> tuple[type[Exchange], M
     with locate_errors(loaded, "exchange"):
         method = METHODS.get(loaded.config.exchange.method)
         method_config = method.Options.of(**options(loaded.config.exchange, "method"))
-        method.check_method_options(method_config, loaded.config.run.workers)
-    return method.variant(method_config), method_config
+        check_method_options(method, method_config, loaded.config.run.workers)
+    return implementation(method, method_config), method_config
 
 
 def load_method_traits(loaded: LoadedConfig[RunConfig]) -> MethodTraits:
     method, exchange = exchange_options(loaded)
-    return method.traits_for(loaded.config.exchange.method, exchange)
+    return method.traits.for_job(loaded.config.exchange.method, exchange)
 
 
 class _SkipMetaInitialization(TorchFunctionMode):

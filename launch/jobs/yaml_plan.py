@@ -20,7 +20,6 @@ from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.methods.replication import supports_replication
 from gosgd.gossip.runtime.devices.device_assignment import require_gpu
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import check_free_space, shared_memory
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -435,7 +434,7 @@ def make_plan(
         check_checkpoint_numel(directory.checkpoints, flat.dimension)
         _check_same_partition(run, directory)
         _check_same_clock(run, directory)
-    method_traits = method.traits_for(run.exchange.method, exchange)
+    method_traits = method.traits.for_job(run.exchange.method, exchange)
     local_workers = local_world_size or run.run.workers
     if local_workers < run.run.workers:
         check_one_host(run, "several hosts")
@@ -506,7 +505,7 @@ def _plan_loop(
         _check_same_clock(run, directory)
     if local_workers is not None and local_workers < run.run.workers:
         check_one_host(run, "several hosts")
-    method_traits = method.traits_for(run.exchange.method, exchange)
+    method_traits = method.traits.for_job(run.exchange.method, exchange)
     method_traits.check_host()
     plan = YamlPlan(
         loaded=loaded,
@@ -704,7 +703,7 @@ def check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodCo
         )
     if num_shards > 1 and exchange.trace != "off":
         raise UserError(f"exchange.trace cannot record a sharded model (shard {num_shards}); set exchange.trace to off")
-    if run.train.replicate > 1 and not supports_replication(method):
+    if run.train.replicate > 1 and not method.traits.supports_replication():
         raise UserError(
             f"got train.replicate {run.train.replicate} with exchange.method {run.exchange.method}, which needs one"
             " process per worker; choose another method"

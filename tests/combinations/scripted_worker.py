@@ -83,7 +83,7 @@ class ScriptedWorker:
 
     def restore(self):
         weights, state, steps = self.saved
-        self.exchange.continue_at(steps)
+        self.exchange.counter.continue_at(steps)
         self.exchange.load_state_dict(state)
         self.model.load_state_dict(weights)
 

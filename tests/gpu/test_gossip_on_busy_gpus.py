@@ -31,7 +31,7 @@ class BusyWorker:
         self.model[0].grad = -torch.ones_like(self.model[0])
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
-        self.exchange.publish_regularly(False)  # publishing would wait for the GPU and inspect the weights
+        self.exchange.snapshots.publish_regularly(False)  # publishing would wait for the GPU and inspect the weights
         self.exchange.start()
         self.stream = torch.accelerator.current_stream()
         self.backward_pass = contextlib.ExitStack()
@@ -97,7 +97,7 @@ class LargeWorker:
         self.model = torch.nn.ParameterList([torch.zeros(1 << 19, device="cuda") for _ in range(8)])
         self.optimizer = torch.optim.Adam(self.model.parameters(), foreach=False)
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
-        self.exchange.publish_regularly(False)
+        self.exchange.snapshots.publish_regularly(False)
         self.exchange.start()
         self.activations = activations
 
@@ -119,7 +119,11 @@ class LargeWorker:
 
     def memory(self):
         free, total = torch.cuda.mem_get_info()
-        return self.exchange.transport.slots(), self.exchange.memory_in_use, total - free
+        return (
+            self.exchange.transport.slots(),
+            self.exchange.transport.describe_slots(self.exchange.flat.vector.device),
+            total - free,
+        )
 
 
 @pytest.mark.slow
@@ -202,7 +206,7 @@ def test_automatic_rate_measures_gpu_time_of_merges(start):
 
 def test_diloco_waits_for_previous_step_so_that_its_period_follows_gpu_time(stand_in_log):
     with gosgd.build("async_diloco", torch.nn.Linear(4, 1, device="cuda")) as exchange:
-        exchange.publish_regularly(False)
+        exchange.snapshots.publish_regularly(False)
         exchange.start()
         for _ in range(3):
             exchange.step()

@@ -38,7 +38,7 @@ class NodeWorker:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
         self.exchange = gosgd.build("gosgd", self.model, job=job, rho="auto", blocks=BLOCKS)
         self.exchange.overlap(self.optimizer)
-        self.exchange.publish_regularly(False)
+        self.exchange.snapshots.publish_regularly(False)
         self.exchange._copier.timer = None  # timing the copies would wait for the GPU
         self.exchange._rate_tuner._link_rate_limit = lambda *_: 1
         self.exchange._rate_tuner.pacer.allowed = list
@@ -79,9 +79,9 @@ class NodeWorker:
 
     def close(self):
         self.backward_pass.close()
-        is_last = self.exchange.leave()
+        is_last = self.exchange.departure.leave()
         assert self.exchange.status.is_in_final_average, "the average has passed along the chain"
-        self.exchange.release(is_last)
+        self.exchange.departure.release(is_last)
         return self.model[0].detach().cpu().numpy() if is_last else None
 
 

@@ -30,7 +30,7 @@ class GpuWorker(Worker):
 
     def in_device_memory(self) -> bool:
         """Return whether the message buffers are in GPU memory."""
-        return self.exchange.memory_in_use == "GPU memory (verified)"
+        return self.exchange.transport.describe_slots(self.exchange.flat.vector.device) == "GPU memory (verified)"
 
 
 class OverlappingWorker(GpuWorker):

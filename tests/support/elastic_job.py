@@ -94,12 +94,12 @@ class ElasticJob:
 
     def train(self, steps: int) -> None:
         """Let every worker take `steps` steps with random updates, and wait until all workers have counted them."""
-        expected = max(worker.total_steps() for worker in self.workers) + steps * len(self.workers)
+        expected = max(worker.counter.total_steps() for worker in self.workers) + steps * len(self.workers)
         for _ in range(steps):
             for worker in self.workers:
                 worker.flat.vector.add_(torch.randn_like(worker.flat.vector))
                 worker.step()
-        until(lambda: self.answer() or all(worker.total_steps() >= expected for worker in self.workers))
+        until(lambda: self.answer() or all(worker.counter.total_steps() >= expected for worker in self.workers))
 
     def leave(self, *workers: GoSGD) -> None:
         """Let workers leave the job gracefully, as they do after a preemption signal."""
@@ -124,7 +124,7 @@ class ElasticJob:
         """Call `leave`, the first half of `close`, on the workers. Return for each whether it holds the consensus."""
         leaving = list(workers or self.workers)
         self.workers = [worker for worker in self.workers if worker not in leaving]
-        return self.wait(*[self.begin(worker.leave, PATIENCE_S) for worker in leaving])
+        return self.wait(*[self.begin(worker.departure.leave, PATIENCE_S) for worker in leaving])
 
 
 @contextlib.contextmanager

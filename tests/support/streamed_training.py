@@ -54,8 +54,8 @@ class StreamedWorker(Learner):
         self.rank, self.lines, self.observed_bytes = rank, [], 0
         options = {"allow": ["low_precision_weights"]} | options
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
-        self.exchange.report_to(self.lines.append)
-        self.exchange.publish_regularly(False)
+        self.exchange.show = self.lines.append
+        self.exchange.snapshots.publish_regularly(False)
         send = dist.batch_isend_irecv
 
         def count_and_send(operations):
@@ -109,7 +109,7 @@ class StreamedWorker(Learner):
 
     def counted_bytes(self):
         """Return the total bytes sent and the sum of the per-peer counts, without waiting for background transfers."""
-        return self.exchange.count_sent_bytes(), sum(self.exchange.job.clock.recorder.sent_bytes.values())
+        return self.exchange.counter.sent_bytes(), sum(self.exchange.job.clock.recorder.sent_bytes.values())
 
     def close(self):
         self.exchange.close()

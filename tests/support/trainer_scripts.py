@@ -40,9 +40,9 @@ def before_step(exchange):
         os.kill(os.getpid(), signal.SIGKILL)
     if exchange.me == (0, 1):
         Path("returned").touch()
-    while RANK == 1 and exchange.job_step > EPOCH + 5 and not Path("returned").exists():
+    while RANK == 1 and exchange.counter.job_step > EPOCH + 5 and not Path("returned").exists():
         exchange.answer()
-        exchange.publish()
+        exchange.snapshots.publish()
         time.sleep(0.005)
 
 

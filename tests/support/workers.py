@@ -20,6 +20,7 @@ from gosgd.gossip.communication.parameter_server.server import Server
 from gosgd.gossip.communication.queue.mass import MassLedger
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import peer_exchange
+from gosgd.gossip.methods.base import implementation
 
 
 def make_model(kind: str) -> nn.Module:
@@ -67,7 +68,7 @@ class Worker:
                 parameter.add_(spread * torch.randn_like(parameter))
         self.exchange = gosgd.build(method, made, seed=3, **options)
         if trace is not None:
-            self.exchange.record(trace, updates=True)
+            self.exchange.tracer.begin(trace, updates=True)
         self.model = made
         self.wrapped = self.exchange.wrap(made) if wrap else made
 
@@ -137,10 +138,10 @@ class Worker:
         return self.exchange.stats()
 
     def publish(self) -> None:
-        self.exchange.publish()
+        self.exchange.snapshots.publish()
 
     def all_published(self) -> bool:
-        return self.exchange.all_published(0)
+        return self.exchange.snapshots.all_published(0)
 
     def expects(self, rank: int) -> bool:
         """Return whether this worker believes that the worker on `rank` has not yet read a message from it."""
@@ -161,14 +162,14 @@ class Worker:
 
     def published(self) -> list[tuple[int, int, np.ndarray]]:
         """Return (rank, step, weights) of each worker's newest published snapshot."""
-        workers = zip(*map(self.exchange.published, range(self.exchange.transport.blocks)), strict=True)
+        workers = zip(*map(self.exchange.snapshots.published, range(self.exchange.transport.blocks)), strict=True)
         return [
             (blocks[0].member.rank, blocks[0].step, torch.cat([one.vector for one in blocks]).double().numpy())
             for blocks in workers
         ]
 
     def total_done(self) -> int:
-        return self.exchange.total_steps()
+        return self.exchange.counter.total_steps()
 
     def progress(self, total_steps: int) -> float:
         return self.exchange.progress(total_steps)
@@ -236,7 +237,7 @@ class Team:
         self.server: Handle | None = None
         exchange = gosgd.METHODS.get(method)
         method_options = {key: value for key, value in options.items() if key != "allow"}
-        if exchange.variant(exchange.Options.of(**method_options)).traits.servers:
+        if implementation(exchange, exchange.Options.of(**method_options)).traits.servers:
             self.serve()
         self.workers = [self.run(rank) for rank in range(workers) if rank not in absent]
         answers(self.workers)

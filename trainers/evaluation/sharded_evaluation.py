@@ -56,7 +56,7 @@ class ShardedEvaluation:
 
     def assign(self) -> EvaluationShard | None:
         """Wait for all workers and return this worker's data shard, or None if the evaluation cannot be sharded."""
-        ranks = self._exchange.gather_at_step(self._exchange.me.rank)
+        ranks = self._exchange.coordination.gather_at_step(self._exchange.me.rank)
         if ranks is None or len(ranks) == 1:
             return None
         if not self._held_out_sets.differ_by_worker and not self._can_split_data():
@@ -71,12 +71,12 @@ class ShardedEvaluation:
         return None
 
     def _can_split_data(self) -> bool:
-        signatures = self._exchange.gather_at_step(self._data_signature)
+        signatures = self._exchange.coordination.gather_at_step(self._data_signature)
         data_differs = any(other != self._data_signature for other in signatures or ())
         return not self._fsdp_shard.any(signatures is None or data_differs) and self._data_signature is not None
 
     def _matches_on_all_workers(self, signature: list[int] | None) -> bool:
-        signatures = self._exchange.gather_at_step(signature)
+        signatures = self._exchange.coordination.gather_at_step(signature)
         return not self._fsdp_shard.any(signatures is None or any(other != signature for other in signatures))
 
     @cached_property
@@ -96,7 +96,7 @@ class ShardedEvaluation:
 
     def find_consensus_owner(self, has_consensus: bool) -> int | None:
         """All-gather which workers hold the averaged weights, and return the first such worker's index, or None."""
-        has_consensus_by_worker = self._exchange.gather_at_step(has_consensus) or []
+        has_consensus_by_worker = self._exchange.coordination.gather_at_step(has_consensus) or []
         return has_consensus_by_worker.index(True) if any(has_consensus_by_worker) else None
 
     @contextlib.contextmanager
@@ -107,7 +107,7 @@ class ShardedEvaluation:
             weights: the flattened weights to broadcast, or None to use the source's model. Other workers pass None.
         """
         try:
-            with self._exchange.broadcast_weights(source, weights):
+            with self._exchange.coordination.broadcast_weights(source, weights):
                 yield
         finally:
             self._exchange.flat.reshard()
@@ -127,16 +127,16 @@ class ShardedEvaluation:
             else self._data.test_batches(most, shard)
         )
         local_sums = measure(self._with_heartbeats(batches))
-        results = self._exchange.gather_at_step(local_sums)
+        results = self._exchange.coordination.gather_at_step(local_sums)
         while results is not None and _STILL_EVALUATING in results:
-            results = self._exchange.gather_at_step(local_sums)
+            results = self._exchange.coordination.gather_at_step(local_sums)
         return None if results is None or None in results else [MetricSums(*result) for result in results]
 
     def _with_heartbeats(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         last_heartbeat = time.monotonic()
         for batch in batches:
             if self._fsdp_shard.any(time.monotonic() - last_heartbeat > _HEARTBEAT_INTERVAL_S):
-                results = self._exchange.gather_at_step(_STILL_EVALUATING)
+                results = self._exchange.coordination.gather_at_step(_STILL_EVALUATING)
                 if results is None or None in results:
                     return  # another worker aborted, so the partial result will be discarded anyway
                 last_heartbeat = time.monotonic()

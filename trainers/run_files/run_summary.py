@@ -95,12 +95,14 @@ def build_run_summary(
     """
     summary = empty_summary(name, method, exchange.job.workers, directory)
     summary["seconds"] = (end_time or time.time()) - start_time
-    summary["steps"] = exchange.job_step
-    summary["steps_total"] = exchange.total_steps(earlier=True)
+    summary["steps"] = exchange.counter.job_step
+    summary["steps_total"] = exchange.counter.total_steps(earlier=True)
     if exchange.job.checks.allowed:
         summary["allowed"] = sorted(exchange.job.checks.allowed)
     if samples_per_step:
-        summary["samples_per_second"] = exchange.total_steps() * samples_per_step / max(summary["seconds"], 1e-9)
+        summary["samples_per_second"] = (
+            exchange.counter.total_steps() * samples_per_step / max(summary["seconds"], 1e-9)
+        )
     return summary
 
 

@@ -90,12 +90,12 @@ class Backlog:
         elif predecessors and (not has_joined or self._lost_steps > self._read(predecessors[-1])[1]):
             self._roll_back()
             if self._lost_steps and not has_joined and exchange.status.state == State.ACTIVE:
-                self.report("snapshot_restart", step=exchange.job_step)
+                self.report("snapshot_restart", step=exchange.counter.job_step)
         else:
             steps = sum(map(self._adopt, predecessors))
             if steps and not self._repeats:
                 self.report("lost_steps", steps=steps)
-        (exchange.owed_steps,) = self._shard.agree(steps * self._repeats)
+        (exchange.counter.owed_steps,) = self._shard.agree(steps * self._repeats)
         self.update()
 
     def report(self, event: str, **details: int) -> None:
@@ -109,7 +109,7 @@ class Backlog:
         for member in self._exchange.me.predecessors():
             self._write_off(member)
         if self._lost_steps:
-            self.move_pools(self._exchange.job_step)
+            self.move_pools(self._exchange.counter.job_step)
 
     def move_pools(self, job_step: int) -> None:
         """Continue with the batches of a global step, for weights that no checkpoint describes."""
@@ -127,8 +127,8 @@ class Backlog:
         if not self._is_on:
             return
         exchange = self._exchange
-        unsent = min(self._steps_taken, max(0, exchange.steps - exchange.last_sent_step))
-        entry = _LEDGER.pack(exchange.status.process_steps - exchange.owed_steps - unsent, self._lost_steps)
+        unsent = min(self._steps_taken, max(0, exchange.steps - exchange.counter.last_sent_step()))
+        entry = _LEDGER.pack(exchange.status.process_steps - exchange.counter.owed_steps - unsent, self._lost_steps)
         if entry != self._written:
             self._written = entry
             with contextlib.suppress(FileNotFoundError):  # the last worker has removed the job's shared memory
@@ -141,12 +141,12 @@ class Backlog:
         exchange = self._exchange
         if self._repeats and not self._has_looked_for_failures:
             self._has_looked_for_failures = True
-            steps = exchange.owed_steps + sum(map(self._adopt, self._failed_members()))
+            steps = exchange.counter.owed_steps + sum(map(self._adopt, self._failed_members()))
             for pool, stream in self._pools.items():  # they include the batch on which a worker was computing
                 steps = max(steps, math.ceil(pool.count_adopted() / stream.batches_per_step))
-            (exchange.owed_steps,) = self._shard.agree(steps)
+            (exchange.counter.owed_steps,) = self._shard.agree(steps)
             self.update()
-        return exchange.owed_steps > 0
+        return exchange.counter.owed_steps > 0
 
     def _members(self) -> list[WorkerId]:
         return [member for member in self._exchange.view.all_members() if member.rank in self._exchange.job.local_ranks]
@@ -205,7 +205,7 @@ class Backlog:
             ranks=ranks,
             counted=[0] * len(ranks),
             kept=[0] * len(ranks),
-            owed=exchange.owed_steps,
+            owed=exchange.counter.owed_steps,
             pools=[],
             epoch_lengths=self._epoch_lengths(),
         )

@@ -60,7 +60,7 @@ class CheckpointTimer:
             return self._has_round_begun()
         if self._files.is_writing or time.monotonic() - self._since < self._interval_s():
             return False
-        if self._exchange.traits.resume_together <= 1:
+        if self._exchange.resumption.together <= 1:
             return True
         with contextlib.suppress(RuntimeError):  # training itself does not need the store
             self._announce_readiness()
@@ -97,7 +97,7 @@ class CheckpointTimer:
             return FIRST_CHECKPOINT_S
         traits, job = self._exchange.traits, self._exchange.job
         pauses = 1
-        if traits.steps_together and not traits.resume_together:
+        if traits.steps_together and not traits.collective:
             # All workers wait for each one's checkpoints, and any of them can resume the job. So they take turns.
             pauses = job.workers if self._checkpoints > 1 else 1 + job.rank % job.workers
         return save_interval_s(pauses * self._last_pause_s, self._files.write_s, SHORTEST_INTERVAL_S)

@@ -72,10 +72,10 @@ class WorkerCheckpoints:
         self.files = Checkpoints(
             directory.checkpoints,
             exchange.me.rank,
-            together=exchange.traits.resume_together,
+            together=exchange.resumption.together,
             writers=writers,
             interval=options.run.checkpoint_every,
-            independent=exchange.traits.own_checkpoints_only,
+            independent=exchange.resumption.own_checkpoints_only,
             local_workers=len(exchange.job.local_ranks),
         )
         self.backlog = Backlog(exchange, directory, local.streams, repeats=options.stop == "total")
@@ -101,8 +101,8 @@ class WorkerCheckpoints:
         with self.backlog.recording() as backlog:
             method_state = exchange.state_dict()  # first, because it may bring the global step up to date
             # This comes before the weights are read, because it may change them.
-            pending_updates = exchange.save_pending_updates() if self._shard.count == 1 else {}
-            global_step = exchange.job_step
+            pending_updates = exchange.resumption.save_pending_updates() if self._shard.count == 1 else {}
+            global_step = exchange.counter.job_step
         if "rule" in method_state and self._shard.count > 1:
             method_state["rule"] = describe_shard_states(method_state["rule"], self._shard)
         trainer = self._trainer
@@ -173,7 +173,7 @@ class WorkerCheckpoints:
         """
         exchange = self._exchange
         traits = exchange.traits
-        checkpoint = traits.find_checkpoint(self, resume)
+        checkpoint = exchange.resumption.find_checkpoint(self, resume)
         if checkpoint is None:
             if resume:
                 self._check_no_checkpoints_exist()
@@ -188,10 +188,8 @@ class WorkerCheckpoints:
                 " model, regularizer parameters and train.channels_last; restore the original settings, or set another"
                 " run.dir"
             )
-        if "model" not in state:  # old checkpoint format, which lacks the global step
-            traits.add_job_step(
-                state["exchange"], lambda: estimate_global_step(self._directory.checkpoints, metadata.job)
-            )
+        if "model" not in state and traits.rejoins:  # old checkpoint format, which lacks the global step
+            state["exchange"]["job_step"] = estimate_global_step(self._directory.checkpoints, metadata.job)
         step_scale = self._step_rescale_factor(state["local"])
         if step_scale != 1 or metadata.workers != exchange.job.workers or not self.has_same_method(checkpoint):
             self._arrears = None  # the job has other steps and batches now
@@ -217,7 +215,7 @@ class WorkerCheckpoints:
         saved_by_this_worker = metadata.worker == exchange.me.rank and self.has_same_method(checkpoint)
         self.restored_global_step = state["exchange"].get("job_step", steps)
         own_step = steps if saved_by_this_worker else self._recover_own_step(checkpoint, step_scale)
-        return traits.first_step(own_step, self.restored_global_step)
+        return exchange.resumption.first_step(own_step, self.restored_global_step)
 
     def take_over_backlog(self, has_joined: bool) -> None:
         """Complete `restore` once the exchange has started. `has_joined` means with weights from the running job."""
@@ -260,7 +258,7 @@ class WorkerCheckpoints:
             return None
         saved_steps = last_saved_steps(self._directory.checkpoints, metadata.workers)
         if sum(saved_steps) // metadata.workers >= metadata.job_step:  # the checkpoints account for all steps
-            exchange.load_job_step(self.restored_global_step)
+            exchange.counter.loaded_job_step = self.restored_global_step
             return round(step_scale * saved_steps[rank])
         _log.warning("worker %d: its own step is unknown, so it resumes at step %d", rank, self.restored_global_step)
         return None
@@ -268,7 +266,7 @@ class WorkerCheckpoints:
     def _check_no_checkpoints_exist(self) -> None:
         """Raise an error if checkpoints exist but none could be read, rather than silently restarting from step 0."""
         rank = self._exchange.me.rank
-        rank_pattern = rank if self._exchange.traits.own_checkpoints_only else "*"
+        rank_pattern = rank if self._exchange.resumption.own_checkpoints_only else "*"
         if any(self._directory.checkpoints.glob(f"worker-{rank_pattern}/step-*.safetensors")):
             raise UserError(
                 f"{self._directory.checkpoints}: none of the checkpoints can be read, see the log of worker {rank};"
@@ -288,7 +286,7 @@ class WorkerCheckpoints:
         trainer = self._trainer
         exchange.flat.load_part(state["vector"])
         trainer_state = _copy_trainer_state(state["local"])
-        if not exchange.traits.takes_state_of(metadata.worker):
+        if metadata.worker != exchange.me.rank and not exchange.traits.steps_together:
             trainer.load_data_position(trainer_state)
             self._load_shared_model_state(state)
             if self.has_same_method(checkpoint) and (center := server_state(state)):
@@ -309,12 +307,14 @@ class WorkerCheckpoints:
 
     def _restore_pending_updates(self, checkpoint: Checkpoint) -> None:
         exchange, (metadata, state) = self._exchange, checkpoint
-        if not exchange.traits.saves_pending_updates or not self.has_same_method(checkpoint):
+        if not exchange.resumption.saves_pending_updates or not self.has_same_method(checkpoint):
             return
         states = {}
         if state.get("packets") and self._shard.count == 1:
             states = peek_newest_states(self._directory.checkpoints, metadata.job)
-            exchange.restore_pending_updates(state, states.values(), is_own=metadata.worker == exchange.me.rank)
+            exchange.resumption.restore_pending_updates(
+                state, states.values(), is_own=metadata.worker == exchange.me.rank
+            )
         if len(states) < metadata.workers and exchange.job.spans_hosts and exchange.job.local_rank == 0:
             _log.warning(
                 "the job resumes without the updates that were in transit when it stopped; keeping them needs the"

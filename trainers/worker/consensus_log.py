@@ -57,9 +57,9 @@ class ConsensusLog:
     def publish(self, needs_mean: bool) -> None:
         """Provide this worker's weights for `read`. Without `needs_mean`, only a sample crosses the network."""
         if needs_mean or self._exchange.job.hosts is None:
-            self._exchange.publish()
+            self._exchange.snapshots.publish()
         else:
-            self._exchange.publish_error_estimate()
+            self._exchange.snapshots.publish_error_estimate()
 
     def read(self, is_final: bool = False) -> Consensus | None:
         """Return the workers' average weights and their squared distance from that average, or None if unavailable.
@@ -67,8 +67,8 @@ class ConsensusLog:
         The distance is NaN if a worker is missing, because that of the others would be too low.
         """
         exchange = self._exchange
-        self.weights_step, self.weights_time = exchange.job_step, time.time()
-        consensus = exchange.consensus()
+        self.weights_step, self.weights_time = exchange.counter.job_step, time.time()
+        consensus = exchange.snapshots.consensus()
         self.weights_sent_bytes = self._sent_bytes.mean_at_evaluation()
         sources = exchange.publishing.sources
         if sources and not is_final and not exchange.publishing.used_central_weights:
@@ -81,7 +81,7 @@ class ConsensusLog:
         if self.final_samples is not None:
             workers = exchange.publishing.expected_workers() or [exchange.me]
             error, steps = self.final_samples.estimate_error(workers)
-            consensus = Consensus(exchange.flat.vector, error, steps or [exchange.job_step])
+            consensus = Consensus(exchange.flat.vector, error, steps or [exchange.counter.job_step])
         elif self._lacks_workers(is_final):
             error = math.nan
             if not is_final and not exchange.publishing.used_central_weights:

@@ -58,7 +58,6 @@ class ConsensusEvaluation:
         self._trainer = local
         self._evaluator = evaluator
         self._shard = exchange.job.shard or Shard()
-        self._stopping = stop_policy
         self._sent_bytes = sent_bytes or SentBytesCounter(exchange)
         self.measurement = Measurement(exchange, evaluator, stop_policy)
         self._training_start = self._evaluation_s = self._waiting_s = 0.0
@@ -102,10 +101,10 @@ class ConsensusEvaluation:
         if not self._evaluates_at_start:
             return
         is_evaluator = self._initial_weights is not None
-        self.log.weights_sent_bytes = None if self._exchange.count_sent_bytes() is None else 0.0
+        self.log.weights_sent_bytes = None if self._exchange.counter.sent_bytes() is None else 0.0
         self.log.weights_time = time.time()
         if not self._evaluate_sharded(0, self._initial_consensus):
-            self._exchange.traits.evaluation_is_due(is_evaluator, self._evaluate_initial, self._stopping)
+            self._exchange.coordination.evaluation_is_due(is_evaluator, self._evaluate_initial)
             self._evaluate_initial()
         self._initial_weights = None
 
@@ -118,7 +117,7 @@ class ConsensusEvaluation:
         self._initial_weights = None
         if consensus is None:
             return
-        self._exchange.traits.evaluation_begins()
+        self._exchange.coordination.evaluation_begins()
         self._evaluate(0, consensus)
 
     def begin_training(self) -> None:
@@ -136,7 +135,7 @@ class ConsensusEvaluation:
         step = exchange.steps + 1
         eval_every = self._options.run.eval_every
         is_eval_step = step >= self._trainer.steps or (eval_every > 0 and step % eval_every == 0)
-        if is_eval_step and (error := exchange.error_before_exchange()) is not None:
+        if is_eval_step and (error := exchange.snapshots.error_before_exchange()) is not None:
             (self.log.error_before_exchange,) = self._shard.sum(error)
         return self.log.error_before_exchange
 
@@ -157,7 +156,7 @@ class ConsensusEvaluation:
         self._has_begun_final_local = is_final  # even if it is cancelled: the peers would not join a second attempt
         self._evaluator.step = step
         max_samples = self._options.run.eval_samples
-        with self._exchange.traits.evaluating():
+        with self._exchange.coordination.evaluating():
             record = self._measure_local_model(max_samples)
             if record and is_final and max_samples:
                 all_samples = self._measure_local_model(None)
@@ -198,7 +197,7 @@ class ConsensusEvaluation:
         self._sent_bytes.share()  # a gossip worker also sends while it evaluates
         self._sent_bytes.gather()
         if exchange.options.evaluates_global_weights():
-            self.log.block_steps = exchange.publish_global_weights()
+            self.log.block_steps = exchange.snapshots.publish_global_weights()
         else:
             self.log.publish(needs_mean=not exchange.traits.has_center)
         options = self._options.run  # checkpoints at fixed steps also replace the snapshots
@@ -208,12 +207,12 @@ class ConsensusEvaluation:
         if self._evaluate_sharded(step, self.log.read if is_evaluator else lambda: None):
             return
         self._pending_eval_step = step if is_evaluator else None
-        exchange.traits.evaluation_is_due(bool(is_evaluator), self._evaluate_pending, self._stopping)
+        exchange.coordination.evaluation_is_due(bool(is_evaluator), self._evaluate_pending)
 
     def is_aborted_on_any_worker(self) -> bool:
         """Return whether a stop signal aborted the evaluation on any synchronous worker. This is a collective call."""
         return self._exchange.traits.collective and any(
-            self._exchange.gather_at_step(self.measurement.is_aborted) or ()
+            self._exchange.coordination.gather_at_step(self.measurement.is_aborted) or ()
         )
 
     def resume(self, step: int, saved_error: float | None = None) -> None:
@@ -237,7 +236,7 @@ class ConsensusEvaluation:
             return False
         is_recorded = any(line["step"] == step for line in read_lines(self._directory.metrics))
         # Ask every worker, because the hosts may not share a file system.
-        return not self._shard.any(any(exchange.gather_at_step(is_recorded) or [is_recorded]))
+        return not self._shard.any(any(exchange.coordination.gather_at_step(is_recorded) or [is_recorded]))
 
     def check_early_stopping_locally(self, step: int) -> None:
         """On resume, evaluate this worker's model to decide whether to stop early without taking another step.
@@ -260,7 +259,7 @@ class ConsensusEvaluation:
         """Run a scheduled evaluation once every worker's weights are available to average. Call after each step."""
         if self._pending_eval_step is None:
             return
-        if not self._shard.any(not self._exchange.all_published(self._pending_eval_step)):
+        if not self._shard.any(not self._exchange.snapshots.all_published(self._pending_eval_step)):
             self._evaluate_pending()
 
     def _evaluate_pending(self) -> None:
@@ -271,7 +270,7 @@ class ConsensusEvaluation:
 
     def evaluate_published(self, step: int) -> None:
         """Evaluate the average of the weights that the workers have published."""
-        self._exchange.traits.evaluation_begins()
+        self._exchange.coordination.evaluation_begins()
         if (consensus := self.log.read()) is not None:
             self._evaluate(step, consensus)
         else:
@@ -281,7 +280,7 @@ class ConsensusEvaluation:
         self._evaluator.step = step
         exchange, start_time = self._exchange, time.monotonic()
         # Synchronous workers are already in that context, because those that only wait must enter it too.
-        evaluating = contextlib.nullcontext() if exchange.traits.collective else exchange.traits.evaluating()
+        evaluating = contextlib.nullcontext() if exchange.traits.collective else exchange.coordination.evaluating()
         with evaluating, exchange.flat.replaced(consensus.vector):
             test_metrics = self.measurement.metrics(self._batches_during_training(consensus.vector))
             if step and self._may_advise_sharding:
@@ -337,7 +336,7 @@ class ConsensusEvaluation:
         """Yield test batches, and serve peers between batches so that a long evaluation does not block them."""
         for batch in self._evaluator.batches(self._options.run.eval_samples):
             yield batch
-            self._exchange.traits.between_test_batches(local_weights)
+            self._exchange.coordination.between_test_batches(local_weights)
 
     def close(self, timeout_s: float) -> None:
         self.log.close(timeout_s)

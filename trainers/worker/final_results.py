@@ -57,7 +57,7 @@ class FinalResults:
 
     def request_final_snapshots(self, interrupted: Callable[[], bool]) -> None:
         """Before leaving, ask remote workers to keep a sample of their last weights available."""
-        self._consensus_log.final_samples = self._exchange.request_final_samples(interrupted)
+        self._consensus_log.final_samples = self._exchange.coordination.request_final_samples(interrupted)
 
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
         """Evaluate the final model jointly with all synchronous workers, and cache the result for the run summary."""
@@ -67,7 +67,7 @@ class FinalResults:
             return
         if (source_index := sharding.find_consensus_owner(holds_consensus)) is None:
             return
-        self._evaluator.step = self._exchange.job_step
+        self._evaluator.step = self._exchange.counter.job_step
         with sharding.consensus_weights(source_index, None):
             self._final_metric_sums = sharding.sums(shard, None, self._try_metric_sums)
             if max_samples := self._options.run.eval_samples:
@@ -112,16 +112,16 @@ class FinalResults:
         consensus = self._consensus_log.read(is_final=True)
         self._consensus_log.weights_time = end_time
         mass_audit = self._consensus_log.audit_mass()
-        self._evaluator.step = exchange.job_step
+        self._evaluator.step = exchange.counter.job_step
         sums = [] if interrupted else self._final_model_metric_sums()
         test_metrics = self._evaluator.metrics(sums) if sums else None
         curve_metrics = test_metrics and self._metrics_for_curve(test_metrics)
         if self._monitor is not None:
             if curve_metrics:
-                self._monitor.save_if_best(exchange.job_step, curve_metrics)
+                self._monitor.save_if_best(exchange.counter.job_step, curve_metrics)
             self._monitor.add_to_summary(summary, self._trainer.steps)
         if curve_metrics and consensus:
-            self._consensus_log.write(exchange.job_step, curve_metrics, consensus, mass_audit)
+            self._consensus_log.write(exchange.counter.job_step, curve_metrics, consensus, mass_audit)
         if self._trainer.epoch_steps:
             summary["epochs"] = summary["steps"] / self._trainer.epoch_steps
         if (share := self._trainer.orthogonal_share) is not None:

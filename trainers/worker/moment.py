@@ -78,11 +78,11 @@ def _join_checkpoints(files: Checkpoints, exchange: Exchange, own: Checkpoint) -
     metadata, state = own
     rank = exchange.me.rank
     # A worker may have left, failed or stalled before its peers saved. Its stale weights would undo their progress.
-    newer = files.load_newer_checkpoint(metadata, _MAX_WEIGHT_LAG_STEPS if exchange.resumes_own_weights else 0)
+    newer = files.load_newer_checkpoint(metadata, _MAX_WEIGHT_LAG_STEPS if exchange.resumption.keeps_own_weights else 0)
     if newer is not None:
         _log.info("worker %d: loading the newer weights of worker %d", rank, newer[0].worker)
         state = _with_weights_of(newer, own)
-    is_stale = newer is not None and exchange.resumes_own_weights
+    is_stale = newer is not None and exchange.resumption.keeps_own_weights
     if (
         "backlog" not in state
         or rank not in exchange.job.local_ranks

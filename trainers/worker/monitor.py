@@ -155,7 +155,7 @@ class BestModelMonitor:
         if self._options.patience is None:
             return
         exchange = self._exchange
-        stop_votes = exchange.gather_at_step(self._is_out_of_patience) if all_workers else None
+        stop_votes = exchange.coordination.gather_at_step(self._is_out_of_patience) if all_workers else None
         self.stops_together = any(stop_votes or ())
         if self.stops_together or self._is_out_of_patience:
             exchange.status.set_job_phase(JobPhase.STOPPING)

@@ -29,11 +29,11 @@ class SentBytesCounter:
                     status = exchange.view.status(worker_id)
                     if status.process_steps:
                         self._earlier_bytes = status.sent_bytes
-        exchange.after_late_answer = self.share
+        exchange.departure.after_late_answer = self.share
         self.share()
 
     def _shard_total(self) -> int | None:
-        count = self._exchange.count_sent_bytes()
+        count = self._exchange.counter.sent_bytes()
         return None if count is None or self._earlier_bytes is None else self._earlier_bytes + round(count)
 
     def worker_total(self) -> int | None:
@@ -48,7 +48,11 @@ class SentBytesCounter:
 
     def gather(self, all_workers: bool = True) -> None:
         """Collect the counts of synchronous workers for an evaluation, if they all make this call at the same step."""
-        pairs = self._exchange.gather_at_step([self._exchange.me.rank, self._shard_total()]) if all_workers else None
+        pairs = (
+            self._exchange.coordination.gather_at_step([self._exchange.me.rank, self._shard_total()])
+            if all_workers
+            else None
+        )
         self._gathered_counts = dict(pairs or ())
 
     def mean_at_evaluation(self) -> float | None:

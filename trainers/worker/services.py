@@ -72,7 +72,7 @@ class WorkerServices:
         self._job_start_time = 0.0
 
         if exchange.options.trace != "off":
-            exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
+            exchange.tracer.begin(directory.traces, exchange.options.trace == "updates", lambda: self._position)
         self._simulation = SimulatedTimeRecorder(exchange, directory)
         self._traits = exchange.traits
         self._stop = StopRequest(exchange, options.run.grace_s)
@@ -97,7 +97,7 @@ class WorkerServices:
             options, directory, exchange, local, self._sent_bytes, self._checkpoints.files, self._time_log
         )
         (generation,) = self._shard.agree(exchange.me.generation)
-        self._should_resume = self._traits.reads_checkpoint(resume, restarted=generation > 0)
+        self._should_resume = exchange.resumption.reads_checkpoint(resume, restarted=generation > 0)
 
     @property
     def is_complete(self) -> bool:
@@ -205,13 +205,15 @@ class WorkerServices:
         self._evaluation.snapshot_initial_weights(restored_step or self._checkpoints.restored_global_step)
         has_joined = exchange.start(restored_step, lambda: self._stop.interrupted)
         (self._first_step,) = self._shard.agree(exchange.steps)
-        exchange.continue_at(self._first_step)
+        exchange.counter.continue_at(self._first_step)
         self._checkpoints.take_over_backlog(has_joined)
         self._sent_bytes.start()
         self._simulation.start(self._checkpoints.simulated_times)
-        self._traits.started(resumed=self._should_resume and self._first_step > 0)
+        exchange.resumption.started(resumed=self._should_resume and self._first_step > 0)
         if (self.job.local_rank if self.job.elastic else self.job.rank) == 0 and self._shard.index == 0:
-            device_info = self.options.describe_devices(self.job, exchange.memory_in_use)
+            device_info = self.options.describe_devices(
+                self.job, exchange.transport.describe_slots(exchange.flat.vector.device)
+            )
             num_samples = self.local.samples_per_step
             self.directory.update_env_file(**device_info, samples_per_step=num_samples, steps=self.local.steps)
         self._evaluation.evaluate_initial_weights()
@@ -228,7 +230,7 @@ class WorkerServices:
         lacks_evaluation = is_resumed and self._evaluation.was_skipped_at(self._global_step)
         if self._monitor is not None:
             self._monitor.start(self._global_step)
-        self.local.seek(max(0, self._global_step - exchange.owed_steps))
+        self.local.seek(max(0, self._global_step - exchange.counter.owed_steps))
         self.local.begin()
         self._evaluation.begin_training()
         eval_every = self.options.run.eval_every
@@ -264,7 +266,7 @@ class WorkerServices:
         Returns:
             The first shard's `is_checkpoint_due`, which is sent along to save a collective in every step.
         """
-        self._global_step, is_due = self._shard.agree(self.exchange.job_step, is_checkpoint_due)
+        self._global_step, is_due = self._shard.agree(self.exchange.counter.job_step, is_checkpoint_due)
         self._position = self.exchange.steps if self.options.stop == "each" else self._global_step
         if self._position >= self.local.steps and self.job.rank == 0 and self.local.has_missed_event():
             self._position = self.local.steps - 1  # one more step, because only the main worker may act on the event
@@ -351,7 +353,7 @@ class WorkerServices:
     def _save_if_healthy(self) -> bool:
         """Leave diverged weights to the exchange, because a recovery at this moment would change the result."""
         with self._recorder.during("checkpoint"), self._timer.pausing():
-            if self._shard.any(not self.exchange.has_healthy_weights()):
+            if self._shard.any(not self.exchange.guard.is_healthy()):
                 return False
             self._checkpoints.save(self._previous_global_step)
             return True
@@ -364,5 +366,5 @@ class WorkerServices:
         (may_be_downloading,) = self._shard.agree(budget is not None and time.monotonic() < budget.downloads_end)
         if not (may_be_downloading and run_options.checkpoint_every == "auto"):
             with self._timer.pausing():
-                self._traits.checkpoint_is_due(self._global_step)
+                self.exchange.resumption.checkpoint_is_due(self._global_step)
         self._timer.restart()

@@ -74,7 +74,7 @@ class Shutdown:
         """Take part in the final average and leave the job. The last worker to leave saves the final model."""
         exchange = self._exchange
         self._stop.checkpoint_is_saved()
-        if not exchange.traits.can_leave(reason.is_complete):
+        if not exchange.traits.ends_with_final_model(reason.is_complete):
             exchange.abandon()
             return
         # A signal can also arrive after the training is complete. It shortens the waits, whatever the reason.
@@ -88,7 +88,7 @@ class Shutdown:
         self._checkpoints.backlog.update()
         # A torchrun whose workers have ended waits only five minutes for the other nodes, and may host their store.
         waits_for_results = exchange.traits.collective and exchange.job.hosts is not None
-        with exchange.traits.evaluating() if waits_for_results else contextlib.nullcontext():
+        with exchange.coordination.evaluating() if waits_for_results else contextlib.nullcontext():
             if not is_last_worker:
                 if self._deadline.has_passed and not (exchange.traits.collective or exchange.status.has_handed_over):
                     self._report_cancellation()
@@ -98,7 +98,7 @@ class Shutdown:
             else:
                 self._write_final_model(job_start_time, bool(interrupted))
         self._shard.agree(0)  # barrier: all shards must finish before any frees the job's shared resources
-        exchange.release(is_last_worker)
+        exchange.departure.release(is_last_worker)
 
     def _final_average(self, reason: EndReason, interrupted: bool) -> bool:
         """Average the weights with the peers, and return whether this worker holds the result."""
@@ -112,7 +112,9 @@ class Shutdown:
         if not interrupted:
             results.request_final_snapshots(lambda: self._stop.interrupted)
         timeout_s = self._stop.grace_s if interrupted else _TIMEOUT_S
-        return exchange.evaluate_and_leave(results.evaluate_final_sharded, reason.is_joint, timeout_s, not interrupted)
+        return exchange.coordination.evaluate_and_leave(
+            results.evaluate_final_sharded, reason.is_joint, timeout_s, not interrupted
+        )
 
     def _report_cancellation(self) -> None:
         if self._shard.index == 0:
@@ -131,5 +133,6 @@ class Shutdown:
             saved_step = self._checkpoints.files.saved
             _log.error("the folder final/ is incomplete; the checkpoint of step %d is saved: %s", saved_step, error)
         except Exception:  # an error in the user's task or test data, or out of memory
-            self._exchange.traits.final_model_failed()
+            if self._exchange.traits.survives_any_loss and self._shard.count == 1:
+                self._exchange.departure.release(last=True)  # so that no restarted worker overwrites the final model
             raise

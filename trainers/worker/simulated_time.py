@@ -62,7 +62,10 @@ class SimulatedTimeRecorder:
             elif not status.gone and view.dead(worker_id):
                 cause_by_rank[worker_id.rank] = "failed"
         deviations = [
-            Deviation(step=self._clock.first_missed_steps.get(rank, exchange.job_step), reason=f"worker {rank} {cause}")
+            Deviation(
+                step=self._clock.first_missed_steps.get(rank, exchange.counter.job_step),
+                reason=f"worker {rank} {cause}",
+            )
             for rank, cause in sorted(cause_by_rank.items())
         ]
         if step := self._resumed_step():

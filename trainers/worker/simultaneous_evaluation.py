@@ -51,7 +51,7 @@ class SimultaneousEvaluation:
         self._sent_bytes = sent_bytes
         self._eval_steps = eval_steps
         self._log_during_step = log_during_step
-        self._last_eval_step = self._latest_due_step(exchange.job_step)
+        self._last_eval_step = self._latest_due_step(exchange.counter.job_step)
         # A process computes its step ahead of simulated time, so its model may already hold future weights.
         self._weights_before_step = exchange.flat.vector.clone()
         self._local_tensors_before_step: dict[str, Tensor] = {}
@@ -95,12 +95,12 @@ class SimultaneousEvaluation:
 
     def _take_part(self) -> None:
         exchange = self._exchange
-        self._last_eval_step = step = self._latest_due_step(exchange.job_step)
+        self._last_eval_step = step = self._latest_due_step(exchange.counter.job_step)
         is_computing = exchange.steps == self._steps_before_step
         current_weights = self._model_before_step() if is_computing else contextlib.nullcontext()
         with _keeping_changed_ranges(exchange.flat), current_weights:
             self._sent_bytes.share()
-            exchange.publish_without_recovery()
+            exchange.snapshots.publish_without_recovery()
             self._evaluate_local_model(step)
             if is_computing and self._local_record:
                 self._log_during_step(self._local_record)

@@ -44,7 +44,7 @@ class StopRequest:
     def __init__(self, exchange: Exchange, grace_s: float) -> None:
         job = exchange.job
         self.interrupted = False
-        self.policy = exchange.traits.stopping(lambda: self.interrupted, grace_s)
+        self.policy = exchange.coordination.stopping(lambda: self.interrupted, grace_s)
         self.grace_s = grace_s
         self._likely_grace_s = likely_grace_s(grace_s)
         self._shard = job.shard or Shard()

@@ -63,7 +63,7 @@ class TimeLog:
 
     def _sent_bytes(self) -> dict[str, int]:
         # A custom method that communicates by itself reports at most a total.
-        counts = dict(self._recorder.sent_bytes) or {_UNKNOWN_PEER: round(self._exchange.count_sent_bytes() or 0)}
+        counts = dict(self._recorder.sent_bytes) or {_UNKNOWN_PEER: round(self._exchange.counter.sent_bytes() or 0)}
         if self._shard.count == 1:
             return counts
         peers = [SERVER, _UNKNOWN_PEER, *map(str, range(self._exchange.job.directory.capacity))]
@@ -84,7 +84,7 @@ class TimeLog:
         text = json.dumps(totals | {"recent_waits": list(waits), "host": socket.gethostname()})
         exchange.transport.post_totals(text)
         if exchange.traits.collective and exchange.job.hosts is not None:
-            for rank, peer_text in enumerate(exchange.gather_at_step(text) or ()):
+            for rank, peer_text in enumerate(exchange.coordination.gather_at_step(text) or ()):
                 write_shm_text(exchange.job.directory.totals_file(rank), peer_text)
 
     def write_timeline(self) -> None:

@@ -8,7 +8,6 @@ import contextlib
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -32,16 +31,55 @@ from gosgd.gossip.methods.async_diloco.packets import Header, round_bytes
 from gosgd.gossip.methods.async_diloco.pending_updates import PendingUpdates
 from gosgd.gossip.methods.async_diloco.period import BlockSchedule, PeriodController
 from gosgd.gossip.methods.async_diloco.shared_base import SharedBase
-from gosgd.gossip.methods.base import METHODS, log
-from gosgd.gossip.methods.peer_exchange import PeerExchange, poll_backoff_s
+from gosgd.gossip.methods.base import METHODS, check_state, log
+from gosgd.gossip.methods.collaborators.resumption import Resumption
+from gosgd.gossip.methods.collaborators.snapshots import Snapshots
+from gosgd.gossip.methods.construction import vector_spec
+from gosgd.gossip.methods.peer_exchange import PeerDeparture, PeerExchange, poll_backoff_s
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
-from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.gossip.weights.orthogonal_updates import is_orthogonalized
-from gosgd.utils.errors import UserError
 from gosgd.utils.stored_selection import selects_by_order
 
 _FINGERPRINT_SALT = 0xD110C1
 """XORed into the model hash that workers compare on joining, so that another method or wire format is rejected."""
+
+
+class HostSnapshots(Snapshots):
+    def all_published(self, job_step: int) -> bool:
+        """Wait only for this host, since every worker has the global weights."""
+        if self._exchange.job.hosts is None:
+            return super().all_published(job_step)
+        return self._exchange.view.all_published(job_step, on_host_of=self._exchange.me)
+
+
+class PacketResumption(Resumption):
+    _exchange: AsyncDiLoCo
+    keeps_own_weights = False
+    saves_pending_updates = True
+
+    def save_pending_updates(self) -> dict[str, Any]:
+        pending = self._exchange.pending
+        outer = {"rule": self._exchange.options.decisions(), "blocks": pending.outer_state()}
+        return {"packets": pending.packets(), "outer": outer}
+
+    def restore_pending_updates(self, state: dict[str, Any], states: Iterable[dict[str, Any]], is_own: bool) -> None:
+        self._exchange.pending.add_missing_packets(state["packets"], (one["packets"] for one in states))
+        if is_own and state["outer"]["rule"] == self._exchange.options.decisions():
+            self._exchange.pending.saved_outer_state = state["outer"]["blocks"]
+
+
+class PacketDeparture(PeerDeparture):
+    _exchange: AsyncDiLoCo
+
+    def _gets_weights_while_it_stays(self) -> bool:
+        return self._exchange.status.state == State.JOINING and self._exchange._had_global_weights
+
+    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        exchange = self._exchange
+        exchange._stop_observing()
+        shows_progress = exchange.job.hosts and not self.is_closed
+        with exchange._showing_last_updates() if shows_progress else contextlib.nullcontext():
+            return super().leave(timeout_s, stay)
 
 
 @METHODS.register(AsyncDiLoCoConfig)
@@ -49,16 +87,15 @@ class AsyncDiLoCo(PeerExchange):
     """Asynchronous DiLoCo: workers broadcast compressed updates, and wait only if they must refetch the weights."""
 
     Options = AsyncDiLoCoConfig
-    traits = GossipTraits(shards=True, saves_pending_updates=True)
     options: AsyncDiLoCoConfig
     queue: Channels
-    resumes_own_weights = False
+    snapshots_class, resumption_class, departure_class = HostSnapshots, PacketResumption, PacketDeparture
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         flat = self.flat
         weights = BaseWeights(flat.vector, flat.parameter_size, declared_matrices(flat), flat.untrained.values())
-        self._base = SharedBase(flat, weights, self.transport, self._runtime.guard.watch.is_within_limit)
+        self._base = SharedBase(flat, weights, self.transport, self.guard.watch.is_within_limit)
         self.pending = PendingUpdates(self._base, self.me.rank)
         self.delivery = self._base.delivery
         self.queue = self.delivery.channels
@@ -72,14 +109,16 @@ class AsyncDiLoCo(PeerExchange):
         self._had_global_weights = False
         observes = self.options.orthogonalizes and not selects_by_order()
         self._observed = ObservedMatrices(flat) if observes else None
+        self.loads.has_outer_optimizer = (self.options.outer_lr, self.options.outer_momentum) != (1, 0)
+        self.tracer.obstacle = "async_diloco cannot record a trace, because compressed updates cannot be replayed"
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport, select_bootstrap_peer=False)
             self.transport.reads_remote_publications = self.options.evaluates_other_hosts
-            self.publish_regularly(False)  # evaluation needs no weight snapshots: each worker has the global weights
+            self.snapshots.publish_regularly(False)  # each worker has the global weights
 
     def _open_transport(self) -> Transport:
         job = self.job
-        spec = self._vector_spec(SEND_BUFFERS)
+        spec = vector_spec(self.options, self.flat, SEND_BUFFERS)
         fingerprint = spec.fingerprint ^ _FINGERPRINT_SALT
         spec = replace(spec, slot_bytes=slot_bytes(self.flat.vector.nbytes), fingerprint=fingerprint)
         if job.hosts is None:
@@ -96,14 +135,14 @@ class AsyncDiLoCo(PeerExchange):
         """The number of local steps between two outer updates of the same weights (H in DiLoCo). It may vary."""
         return self._period_controller.steps
 
-    def watch(self, optimizer: Optimizer) -> None:
-        """Register an optimizer; see `Exchange.watch`. Orthogonal local updates turn `orthogonalize="auto"` off."""
-        super().watch(optimizer)
+    def overlap(self, optimizer: Optimizer) -> None:
+        """Register an optimizer. Orthogonal local updates turn `orthogonalize="auto"` off."""
+        super().overlap(optimizer)
         self._avoid_orthogonalizing_twice()
 
     def _avoid_orthogonalizing_twice(self) -> None:
         """Orthogonalizing the sum of orthogonal updates would cost time for little gain."""
-        for optimizer in self._runtime.added.tensors.optimizers:
+        for optimizer in self.added.tensors.optimizers:
             if is_orthogonalized(optimizer) or any("muon" in cls.__name__.lower() for cls in type(optimizer).__mro__):
                 self.options = self.options.preferring_plain_rule()
         if not self.options.orthogonalizes:
@@ -113,9 +152,6 @@ class AsyncDiLoCo(PeerExchange):
         if self._observed is not None:
             self._observed.close()
         self._observed = None
-
-    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        raise UserError("async_diloco cannot record a trace, because compressed updates cannot be replayed")
 
     # ---- startup
 
@@ -137,9 +173,6 @@ class AsyncDiLoCo(PeerExchange):
         self._had_global_weights = True
 
     # ---- training steps
-
-    def _has_outer_optimizer(self) -> bool:
-        return (self.options.outer_lr, self.options.outer_momentum) != (1, 0)
 
     def step(self) -> None:
         """Send outer updates for the weight blocks scheduled for this step, and apply the peers' updates."""
@@ -188,7 +221,7 @@ class AsyncDiLoCo(PeerExchange):
     def _maintain(self) -> None:
         self.queue.discover()
         self.queue.check_members()
-        is_starting = self.status.state == State.ACTIVE and not self._process_steps and not self.status.finished
+        is_starting = self.status.state == State.ACTIVE and not self.counter.process_steps and not self.status.finished
         if is_starting and self.job.clock.simulated:  # workers do not take turns yet
             return
         self._base.exchange(self.job.clock.now())
@@ -239,10 +272,10 @@ class AsyncDiLoCo(PeerExchange):
 
     def answer(self) -> None:
         """Apply and relay updates while training is paused, so that peers need not buffer them for this worker."""
-        if not self._consensus.is_loaded and self._trains():
+        if not self.snapshots.is_loaded and self.departure.is_in_job():
             self.flat.synchronize()
             self._maintain()
-            self._consensus.publish_if_due()
+            self.snapshots.publish_if_due()
 
     # ---- divergence
 
@@ -267,12 +300,6 @@ class AsyncDiLoCo(PeerExchange):
             return None
         return self.base.to("cpu", self.flat.vector.dtype, copy=True)
 
-    def all_published(self, job_step: int) -> bool:
-        """Return whether each active worker on this host has shared a weight snapshot since global step `job_step`."""
-        if self.job.hosts is None:
-            return super().all_published(job_step)
-        return self.view.all_published(job_step, on_host_of=self.me)
-
     def stats(self) -> dict[str, float | None]:
         return {
             "sent": self.delivery.packets_sent,
@@ -293,29 +320,11 @@ class AsyncDiLoCo(PeerExchange):
         return {**super().state_dict(), **self.options.decisions()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._check_state(state, "job_step")
-        self._loaded_job_step = state["job_step"]
+        check_state(self, state, "job_step")
+        self.counter.loaded_job_step = state["job_step"]
         self.options = self.options.resumed(state)
 
     # ---- shutdown
-
-    def save_pending_updates(self) -> dict[str, Any]:
-        outer = {"rule": self.options.decisions(), "blocks": self.pending.outer_state()}
-        return {"packets": self.pending.packets(), "outer": outer}
-
-    def restore_pending_updates(self, state: dict[str, Any], states: Iterable[dict[str, Any]], is_own: bool) -> None:
-        self.pending.add_missing_packets(state["packets"], (one["packets"] for one in states))
-        if is_own and state["outer"]["rule"] == self.options.decisions():
-            self.pending.saved_outer_state = state["outer"]["blocks"]
-
-    def _gets_weights_while_it_stays(self) -> bool:
-        """Return whether this worker is refetching the global weights, which it keeps doing while its peers finish."""
-        return self.status.state == State.JOINING and self._had_global_weights
-
-    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        self._stop_observing()
-        with self._showing_last_updates() if self.job.hosts and not self._closed else contextlib.nullcontext():
-            return super().leave(timeout_s, stay)
 
     def _showing_last_updates(self) -> contextlib.AbstractContextManager[None]:
         """Show how much other hosts have read of the queued packets and of one last packet per block."""
@@ -334,7 +343,7 @@ class AsyncDiLoCo(PeerExchange):
         return self._period_controller.bits if seconds_per_byte(self.queue.peers) else 2
 
     def _stay(self, timeout_s: float) -> None:
-        self.after_late_answer = None  # the last packets take the place of a final average, whose bytes do not count
+        self.departure.after_late_answer = lambda: None  # the bytes of a final average do not count
         self._send_last_packets(final=True)
         super()._stay(timeout_s)
 

@@ -7,7 +7,6 @@ rounding, the update therefore equals single-process training on the whole batch
 import contextlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
 import torch
@@ -25,9 +24,14 @@ from gosgd.gossip.methods.balanced_sync.membership import Membership, StoppedErr
 from gosgd.gossip.methods.balanced_sync.split import Split, split_into_micro_batches, uncovered_ranges
 from gosgd.gossip.methods.balanced_sync.training_state import Stateful, TrainingState
 from gosgd.gossip.methods.balanced_sync.work_timer import WorkTimer
-from gosgd.gossip.methods.base import METHODS, Exchange, log
+from gosgd.gossip.methods.base import METHODS, Exchange, check_state, log
+from gosgd.gossip.methods.collaborators.coordination import Coordination
+from gosgd.gossip.methods.collaborators.departure import Departure
+from gosgd.gossip.methods.collaborators.snapshots import Snapshots
+from gosgd.gossip.methods.construction import vector_spec
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
+from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.traits.balanced import BalancedTraits
 from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED, REASON_OUTSIDE_MODEL, REASON_UNFROZEN
 from gosgd.gossip.weights.consensus_error import Consensus
@@ -105,6 +109,38 @@ class Part(NamedTuple):
     fraction: float
 
 
+class EqualSnapshots(Snapshots):
+    """All workers have identical weights, so there is nothing to share or average."""
+
+    _exchange: BalancedSync
+
+    def publish(self) -> None:
+        pass
+
+    def all_published(self, job_step: int) -> bool:
+        return True
+
+    def consensus(self) -> Consensus | None:
+        exchange = self._exchange
+        return Consensus(exchange.flat.vector.clone(), 0.0, [exchange.steps] * len(exchange._membership.members))
+
+
+class QuorumCoordination(Coordination):
+    _exchange: BalancedSync
+
+    def gather_at_step(self, value: Any) -> list[Any] | None:
+        return self._exchange.gather(value)
+
+
+class QuorumDeparture(Departure):
+    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        """Leave the job. Exit at once if the weights never arrived, or if `stay` is False and `start` never ran."""
+        if self._exchange.status.state == State.JOINING or not (self._exchange.status.started or stay):
+            self._exchange.abandon()
+            return False
+        return super().leave(timeout_s, stay)
+
+
 @METHODS.register(BalancedSyncConfig)
 class BalancedSync(Exchange):
     """Synchronous data parallelism, as in DDP, with load balancing, fault tolerance and elastic membership.
@@ -117,21 +153,20 @@ class BalancedSync(Exchange):
     Options = BalancedSyncConfig
     options: BalancedSyncConfig
     traits = BalancedTraits(averages_published=False)
+    snapshots_class, coordination_class, departure_class = EqualSnapshots, QuorumCoordination, QuorumDeparture
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         device = self.flat.vector.device
         self._membership = Membership(self.job, self.transport, device, self.options.silence_s, self.options.timeout_s)
-        self._state = TrainingState(
-            self.flat, [self._model, *self._other_modules], self._runtime.added.tensors.optimizers
-        )
+        self._state = TrainingState(self.flat, self.modules, self.added.tensors.optimizers)
         self._batch_splitter = Split(self.options.split)
         self._reducer = GradientSum(
             self._membership, self._state, self._batch_splitter, self._on_gradient, self._on_state_loaded
         )
         self._timer = WorkTimer(device)
         # Silence the warnings about tensors that are never averaged: identical gradients already keep them in sync.
-        self._runtime.added.harmless_reasons = {REASON_MODIFIED, OPTIMIZER_COPY, REASON_OUTSIDE_MODEL, REASON_UNFROZEN}
+        self.added.harmless_reasons = {REASON_MODIFIED, OPTIMIZER_COPY, REASON_OUTSIDE_MODEL, REASON_UNFROZEN}
         self._sync_on_backward = True  # False inside `no_sync`
         self._all_reduce_queued = False
         self._has_local_gradient = False
@@ -142,17 +177,19 @@ class BalancedSync(Exchange):
         self._weights_differ = False
         self._idle_ranks: set[int] = set()
         self.status.set_local_batch_size(0)
+        self.added.exchanges_added_tensors = True  # every tensor with a gradient is synchronized
+        self.counter.total_steps = self._total_steps
+        self.guard.recovery.replace = lambda: RecoveryResult.IMPOSSIBLE  # the peers have the same weights
+        self.departure.on_disconnect += [lambda: self._reducer.buckets.close(), self._membership.close]
+        self.tracer.obstacle = "balanced_sync cannot record a trace, because it has no weight exchange to replay"
 
     def _open_transport(self) -> Transport:
         """Open the channel for heartbeats and membership. It needs no weight buffers: gradients use gloo or NCCL."""
-        job, spec = self.job, self._vector_spec()
+        job, spec = self.job, vector_spec(self.options, self.flat)
         spec = replace(spec, fingerprint=spec.fingerprint ^ _FINGERPRINT_SALT, blocks=1, slot_bytes=8)
         if job.hosts is None:
             return SharedMemory(job.directory, job.rank, spec)
         return MultiHost(job.directory, job.rank, spec, job.hosts)
-
-    def _initial_mass(self) -> int:
-        return 0
 
     def share(self, *objects: Stateful) -> None:
         """Register objects, such as a scheduler or a `GradScaler`, whose state is sent to joining workers.
@@ -162,18 +199,12 @@ class BalancedSync(Exchange):
         """
         self._state.objects += objects
 
-    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        raise UserError(
-            "balanced_sync cannot record a trace: the method is equivalent to single-process training, so there is no"
-            " weight exchange to replay"
-        )
-
     def state_dict(self) -> dict[str, Any]:
         return {"job_step": self.steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Only validate the state. The step count is restored through `start(steps)`."""
-        self._check_state(state, "job_step")
+        check_state(self, state, "job_step")
 
     # ---- startup
 
@@ -185,8 +216,8 @@ class BalancedSync(Exchange):
         self._interrupted = interrupted
         if self.status.started:
             return False
-        self._resume(steps)
-        self._start_hook.remove()
+        self.counter.resume(steps)
+        self.hooks.defer_start()
         self._reducer.rebuild_buckets_if_needed()
         self.status.become_joining()
         self._membership.appear(has_state=self.steps > 0 or self._membership.joining.may_begin_with_own_weights())
@@ -200,10 +231,10 @@ class BalancedSync(Exchange):
         return self.steps != steps
 
     def _on_state_loaded(self, steps: int) -> None:
-        if steps and not self._runtime.added.tensors.optimizers:
+        if steps and not self.added.tensors.optimizers:
             raise UserError(
                 "this worker has no optimizer into which to load the other workers' optimizer state; call"
-                " gosgd.attach(model, optimizer), or exchange.watch(optimizer) before the first step"
+                " gosgd.attach(model, optimizer), or exchange.overlap(optimizer) before the first step"
             )
         if self.status.state == State.ACTIVE:
             log.warning(
@@ -212,7 +243,7 @@ class BalancedSync(Exchange):
                 self.steps,
                 steps,
             )
-        self.continue_at(steps)
+        self.counter.continue_at(steps)
         self._timer.reset()
 
     # ---- training loops that use `compute_gradient` to split a global batch
@@ -376,9 +407,9 @@ class BalancedSync(Exchange):
         idle_ranks = self._batch_splitter.idle(sum(sample_counts), ranks, min_size)
         if idle_ranks != self._idle_ranks and self.evaluates():
             for rank in sorted(idle_ranks - self._idle_ranks):
-                self._show(f"worker {rank} gets no samples, because it would only slow the others down")
+                self.show(f"worker {rank} gets no samples, because it would only slow the others down")
             for rank in sorted((self._idle_ranks - idle_ranks) & {*ranks}):
-                self._show(f"worker {rank} gets samples again")
+                self.show(f"worker {rank} gets samples again")
         self._idle_ranks = idle_ranks
 
     def _simulate_step(self, began: float, seconds: dict[int, float]) -> None:
@@ -419,7 +450,7 @@ class BalancedSync(Exchange):
     # ---- shared by `compute_gradient` and DDP-style loops
 
     def _prepare_all_reduce(self) -> None:
-        if self._closed:
+        if self.departure.is_closed:
             raise UserError("a gradient was computed after close(); build a new exchange to continue training")
         if not self.status.started:
             self.start()
@@ -483,33 +514,14 @@ class BalancedSync(Exchange):
             "groups": self._reducer.groups,
         }
 
-    # ---- progress and evaluation (no averaging is needed, because all workers have identical weights)
+    # ---- progress and evaluation
 
-    @property
-    def exchanges_further_tensors(self) -> bool:
-        """Always True: every tensor with a gradient is synchronized, even if it is unfrozen later."""
-        return True
-
-    @property
-    def job_step(self) -> int:
-        return self.steps
-
-    def total_steps(self, earlier: bool = False) -> int:
+    def _total_steps(self, earlier: bool = False) -> int:
         """Return the step count times the initial world size. `earlier` includes the steps before a resume."""
         steps_before_resume = (
             0 if earlier else max(status.earlier_steps for status in [self.status, *self.transport.all_statuses()])
         )
         return max(0, self.steps * self.job.workers - steps_before_resume)
-
-    def publish(self) -> None:
-        """Do nothing, because all workers already have identical weights."""
-
-    def all_published(self, job_step: int) -> bool:
-        return True
-
-    def consensus(self) -> Consensus | None:
-        """Return a copy of the local weights, which are identical on all workers."""
-        return Consensus(self.flat.vector.clone(), 0.0, [self.steps] * len(self._membership.members))
 
     def gather(self, value: Any) -> list[Any] | None:
         """All-gather a JSON value. All workers must call this after the same step.
@@ -526,33 +538,11 @@ class BalancedSync(Exchange):
             self._membership.abort_group(str(error))
             return None
 
-    def gather_at_step(self, value: Any) -> list[Any] | None:
-        return self.gather(value)
-
-    def evaluate_and_leave(
-        self, evaluate: Callable[[bool], None], all_leave: bool, timeout_s: float, stay: bool
-    ) -> bool:
-        if all_leave:
-            evaluate(True)
-        return self.leave(timeout_s, stay)
-
     def evaluates(self) -> bool:
         """Return whether this worker runs evaluation: the lowest live rank does, on each host in an elastic job."""
         return self.me == next(filter(self.transport.evaluated_here, self._membership.members), None)
 
     # ---- shutdown
 
-    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job. Exit at once if the weights never arrived, or if `stay` is False and `start` never ran."""
-        if self.status.state == State.JOINING or not (self.status.started or stay):
-            self.abandon()
-            return False
-        return super().leave(timeout_s, stay)
-
     def _leave(self, timeout_s: float) -> bool:
         return self._membership.leave(self.steps, self.status.finish == StopReason.ALL_STEPS_DONE, timeout_s)
-
-    def _close_transport(self) -> None:
-        self._reducer.buckets.close()
-        self._membership.close()
-        super()._close_transport()

@@ -163,6 +163,9 @@ class AddedTensorGroups(AddedTensorSearch):
 
     def _handle_added_tensors(self, local_tensors: dict[str, AddedTensor]) -> None:
         """Start averaging the new tensors that peers have reported, then report any others that this worker trains."""
+        if not self.exchanges_added_tensors:
+            super()._handle_added_tensors(local_tensors)
+            return
         for group in self.groups:
             group.bind(local_tensors)
         while True:

@@ -2,7 +2,6 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -15,6 +14,7 @@ from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJ
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.methods.asynchronous_rule import AsynchronousRule
 from gosgd.gossip.methods.base import METHODS, log
+from gosgd.gossip.methods.collaborators.snapshots import Snapshots
 from gosgd.gossip.methods.gosgd.added_tensor_groups import AddedTensorGroups
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
@@ -22,38 +22,58 @@ from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
 from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED, REASON_OUTSIDE_MODEL
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling, find_closure
 from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
-from gosgd.utils.errors import UserError
 
 _LR_FACTOR_TOLERANCE = 0.1
 _STEPS_TO_WARN = 100
 """Warn after this many steps in which message delays called for LR scaling, but no optimizer was registered."""
 
 
+class GroupSnapshots(Snapshots):
+    """Also covers the tensors that are created or unfrozen during training."""
+
+    _exchange: GoSGD
+
+    def publish(self) -> None:
+        for group in self._exchange._tensor_groups.exchanges:
+            group.snapshots.publish()
+        super().publish()
+
+    def all_published(self, job_step: int) -> bool:
+        is_published = super().all_published(job_step)
+        if is_published:
+            for group in self._exchange._tensor_groups.exchanges:
+                group.snapshots.confirm(job_step)
+        return is_published
+
+
 @METHODS.register(GoSGDConfig)
 class GoSGD(VectorGossip):
     """Asynchronous push-sum (sum-weight) gossip. `step()` never waits for another worker."""
 
-    keeps_loads = True
+    snapshots_class = GroupSnapshots
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         rule = self.options.update_rule()
-        self._rule = None if rule is None else AsynchronousRule(rule, self, lambda line: self._show(line))
+        self._rule = None if rule is None else AsynchronousRule(rule, self, lambda line: self.show(line))
         self.payload.rule = self._rule
         self.rule_runner = None if self._rule is None else self._rule.runner
         self._lr_scaling = LearningRateScaling(lambda: self.lr_factor, self.flat, self._added_tensor_lr_factors)
         self._unscaled_steps = 0
         # Find the optimizer whose LR must be scaled, since a custom training loop may never pass it to `overlap`.
-        modules = [self._model, *self._other_modules]
-        self._lr_scaling.search(parameter for module in modules for parameter in module.parameters())
+        self._lr_scaling.search(parameter for module in self.modules for parameter in module.parameters())
         self.tracer.lr_factor = lambda: self._lr_scaling.applied
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport)
-        self._tensor_groups = AddedTensorGroups(self, self._runtime.added.tensors, lambda line: self._show(line))
+        self._tensor_groups = AddedTensorGroups(self, self.added.tensors, lambda line: self.show(line))
         if not self.options.adopt:
-            self._runtime.added.harmless_reasons = {REASON_MODIFIED, OPTIMIZER_COPY, REASON_OUTSIDE_MODEL}
+            self.added.harmless_reasons = {REASON_MODIFIED, OPTIMIZER_COPY, REASON_OUTSIDE_MODEL}
         elif self.job.hosts is None and self.job.shard is None:
-            self._runtime.added = self._tensor_groups
+            self.added = self._tensor_groups
+        self.loads.are_kept = True
+        self.tracer.obstacle = None if self._rule is None else NO_TRACE_MESSAGE
+        self.counter.sent_bytes = self._count_sent_bytes
+        self.departure.on_release.append(self._release_parts)
 
     def _open_transport(self) -> Transport:
         job = self.job
@@ -86,12 +106,12 @@ class GoSGD(VectorGossip):
         Without this, a GPU first copies the weights into staging memory. With a single optimizer, messages that arrive
         during the computation are also merged before the update, which reduces their staleness by one step.
         """
-        if optimizer not in self._runtime.guard.recovery.optimizers:
+        if optimizer not in self.guard.recovery.optimizers:
             super().overlap(optimizer)
             if self._rule is not None:
                 self._rule.attach(optimizer)
-            self._hooks.append(self._copier.overlap(optimizer))  # first hook: finish outgoing copies before merging
-            self._hooks.append(register_eager_pre_hook(optimizer, self._before_update))
+            self.hooks.handles.append(self._copier.overlap(optimizer))  # first, to finish copies before merging
+            self.hooks.handles.append(register_eager_pre_hook(optimizer, self._before_update))
             self._lr_scaling.end_search()
             self._lr_scaling.attach(optimizer)
 
@@ -100,10 +120,10 @@ class GoSGD(VectorGossip):
         self._copier.expect_other_writers()
 
     def _before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._consensus.raise_if_consensus_loaded("a step")
+        self.snapshots.raise_if_consensus_loaded("a step")
         # With several optimizers, changing the weights here could fall between another one's forward and backward pass.
         # Tracing also rules it out, because `gosgd replay` assumes that gradients are computed from the merged weights.
-        can_merge_early = len(self._runtime.guard.recovery.optimizers) == 1 and not self.tracer.on
+        can_merge_early = len(self.guard.recovery.optimizers) == 1 and not self.tracer.on
         if can_merge_early and not self._lr_scaling.measures_updates and self.status.state == State.ACTIVE:
             self.job.clock.wait_for_turn()
             self.flat.check()
@@ -143,14 +163,16 @@ class GoSGD(VectorGossip):
 
     def _weights_ready(self) -> None:
         super()._weights_ready()
-        if self._load_watch is not None:
-            self._load_watch.added_tensors = self._tensor_groups.values_by_name
+        if self.tracer.on:  # a trace holds only one vector
+            self.added.exchanges_added_tensors = False
+        if self.loads.watch is not None:
+            self.loads.watch.added_tensors = self._tensor_groups.values_by_name
 
     def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
-        assert self._load_watch is not None
+        assert self.loads.watch is not None
         if spans := [self.flat.spans[index] for index in sorted(loads) if loads[index]]:
             self.payload.load_filter.add(spans, self.steps)
-        if names := self._load_watch.take_added_loads():
+        if names := self.loads.watch.take_added_loads():
             for group in self._tensor_groups.exchanges:
                 parts = zip(group.flat.tensors, group.flat.spans, strict=True)
                 if spans := [span for tensor, span in parts if tensor.name in names]:
@@ -179,18 +201,11 @@ class GoSGD(VectorGossip):
     # ---- tensors created or unfrozen during training, which use separate exchanges
 
     def _join_new_groups(self) -> None:
-        if self.exchanges_further_tensors:
+        if self.added.exchanges_added_tensors:
             self._tensor_groups.join_announced_groups()
 
     def _groups_with_weights(self) -> list[VectorGossip]:
         return [group.exchange for group in self._tensor_groups.groups if not group.is_waiting]
-
-    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Record exchanges for `gosgd replay`. This disables averaging of tensors created or unfrozen later."""
-        if self._rule is not None:
-            raise UserError(NO_TRACE_MESSAGE)
-        super().record(folder, updates, job_step)
-        self.exchange_only_vector()
 
     def check_weights(self) -> bool:
         check_results = [super().check_weights(), *(group.check_weights() for group in self._groups_with_weights())]
@@ -202,11 +217,11 @@ class GoSGD(VectorGossip):
             group.answer()
         super()._answer()
 
-    def count_sent_bytes(self) -> int:
-        return super().count_sent_bytes() + sum(group.count_sent_bytes() for group in self._tensor_groups.exchanges)
+    def _count_sent_bytes(self) -> int:
+        return sum(exchange.payload.sent_bytes for exchange in (self, *self._tensor_groups.exchanges))
 
     def stats(self) -> dict[str, float | None]:
-        recoveries = max(exchange.recoveries for exchange in (self, *self._tensor_groups.exchanges))
+        recoveries = max(exchange.guard.recovery.count for exchange in (self, *self._tensor_groups.exchanges))
         stats = super().stats()
         for group_stats in (group.stats() for group in self._tensor_groups.exchanges):
             stats["merged_bytes"] = (stats["merged_bytes"] or 0) + (group_stats["merged_bytes"] or 0)
@@ -215,22 +230,10 @@ class GoSGD(VectorGossip):
     @contextlib.contextmanager
     def consensus_weights(self) -> Iterator[list[int]]:
         with super().consensus_weights() as ranks, contextlib.ExitStack() as stack:
-            if self._consensus.averaged:
+            if self.snapshots.averaged:
                 for group in self._groups_with_weights():
                     stack.enter_context(group.consensus_weights())
             yield ranks
-
-    def publish(self) -> None:
-        for group in self._tensor_groups.exchanges:
-            group.publish()
-        super().publish()
-
-    def all_published(self, job_step: int) -> bool:
-        is_published = super().all_published(job_step)
-        if is_published:
-            for group in self._tensor_groups.exchanges:
-                group._consensus.confirm(job_step)
-        return is_published
 
     def copy_weights(self) -> list[Tensor]:
         return [*super().copy_weights(), *(group.copy_weights()[0] for group in self._tensor_groups.exchanges)]
@@ -250,13 +253,12 @@ class GoSGD(VectorGossip):
             self._tensor_groups.check_all_bound()
         return is_last
 
-    def release(self, last: bool) -> None:
+    def _release_parts(self) -> None:
         self._lr_scaling.close()
         for group in self._tensor_groups.exchanges:
-            group.release(last=False)
+            group.departure.release(last=False)
         if self._rule is not None:
             self._rule.runner.close()
-        super().release(last)
 
     def abandon(self) -> None:
         for group in self._tensor_groups.exchanges:

@@ -19,7 +19,8 @@ from gosgd.gossip.communication.transports.cuda_ipc import get_cuda_ipc
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.gossip.methods.base import log
+from gosgd.gossip.methods.base import check_state, log
+from gosgd.gossip.methods.construction import vector_spec
 from gosgd.gossip.methods.gosgd.algorithm import PushSum
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, AutomaticRate, assumed_message_cost_s
 from gosgd.gossip.methods.gosgd.compensation import Compensation
@@ -67,7 +68,7 @@ class VectorGossip(PeerExchange):
         flat = self.flat
         buffers = flat.dimension - flat.parameter_size
         spec = self.options.message_spec(flat.dimension, flat.vector.dtype, buffers, flat.parameter_starts)
-        fingerprint = self._vector_spec().fingerprint
+        fingerprint = vector_spec(self.options, self.flat).fingerprint
         if spec.wire_format is not None:  # a peer with another compressor would misread the messages
             fingerprint ^= spec.wire_format.fingerprint
         return replace(spec, slots=slots, fingerprint=fingerprint)
@@ -91,10 +92,10 @@ class VectorGossip(PeerExchange):
         self._byte_budget = ByteBudget(self.options.max_bandwidth, self._message_bytes, clock)
         self.payload = WeightPayload(
             self,
-            self._runtime.guard.watch,
+            self.guard.watch,
             self._byte_budget,
-            LoadFilter(self.transport, self._leader._warn_about_load),
-            self._leader._settle_new_loads,
+            LoadFilter(self.transport, self._leader.loads.warn),
+            self._leader.loads.settle_if_new,
         )
         self._copier = self.payload.copier
         self.queue = MessageQueue(
@@ -107,7 +108,7 @@ class VectorGossip(PeerExchange):
         self._generator = random.Random(repr((self.seed, *self.me)))
         self.policy = self._create_policy(self._byte_budget)
         self.algorithm = PushSum(self.queue, self.policy, self.initial)
-        self._consensus.masses = self.algorithm.masses
+        self.snapshots.masses = self.algorithm.masses
         self._weight_request = WeightRequest(self.algorithm, self.flat)
         self._compensation = Compensation(self.queue, self.options.compensate)
         self._has_compressor_state = False
@@ -116,9 +117,13 @@ class VectorGossip(PeerExchange):
         self._apply_rho()
         if self.status.reads_gpu and self.flat.vector.is_cuda:
             self._plan_gpu_slots()
+        self.counter.sent_bytes = lambda: self.payload.sent_bytes
+        if self.transport.capacity > 1:
+            self.counter.last_sent_step = lambda: min(self.algorithm.pushed_at)
         if leader is not None:
+            self.counter.leader = leader.counter
             self.watches_loads = False  # the script does not know this module, so the leader watches for it
-            self._runtime.guard.recovery.optimizers = leader._runtime.guard.recovery.optimizers
+            self.guard.recovery.optimizers = leader.guard.recovery.optimizers
             self._interrupted = leader._interrupted
             self.transport.deadline = leader.transport.deadline
             self._byte_budget.share_with(leader._byte_budget)
@@ -197,27 +202,19 @@ class VectorGossip(PeerExchange):
         self.policy.intra_host_rho = rate_tuner.intra_host_rho
 
     @property
-    def mass(self) -> int:
+    def mass(self) -> int:  # type: ignore[override]
         """This worker's push-sum weight as a fixed-point integer, where `TOTAL_MASS` represents 1."""
         return self.algorithm.mass
 
     @property
-    def last_sent_step(self) -> int:
-        return min(self.algorithm.pushed_at) if self.transport.capacity > 1 else self.steps
-
-    @property
-    def lr_factor(self) -> float:
+    def lr_factor(self) -> float:  # type: ignore[override]
         """Learning rate multiplier for the next update, which compensates for message delays."""
         return self._compensation.lr_factor
 
     @property
-    def job_step(self) -> int:
-        return super().job_step if self._leader is self else self._leader.job_step
-
-    @property
     def is_recovering(self) -> bool:
         """Whether this worker is waiting for a peer's weights, because its own have diverged."""
-        return self._runtime.guard.recovery.pending
+        return self.guard.recovery.pending
 
     def start_without_waiting(self) -> None:
         """Like `start`, but a worker without mass gets its weights from later calls of `receive`."""
@@ -257,9 +254,9 @@ class VectorGossip(PeerExchange):
     def step(self) -> None:
         """Send the weights to peers if it is time to, then average the received weights into the model."""
         self.count_step()
-        if self._runtime.guard.recovery.pending:
+        if self.guard.recovery.pending:
             return
-        if self.transport.postpones_slots and self._process_steps >= _STEPS_TO_PEAK_MEMORY:
+        if self.transport.postpones_slots and self.counter.process_steps >= _STEPS_TO_PEAK_MEMORY:
             self.transport.leave_room(0)
             self.transport.grow()
         self._copier.backend.wait_for_last_step()
@@ -303,32 +300,26 @@ class VectorGossip(PeerExchange):
             self._has_logged_rate = True
             is_first_process = self.me.generation == 0 and (self.job.shard or Shard()).index == 0
             if is_first_process and self.queue.peers and self.evaluates():
-                self._show(rate_tuner.rate.describe())
+                self.show(rate_tuner.rate.describe())
 
     def answer(self) -> None:
         """Merge messages while training is paused. Excess push-sum weight is sent on, since it gets no updates here."""
-        if self._consensus.is_loaded or self._runtime.guard.recovery.pending:
+        if self.snapshots.is_loaded or self.guard.recovery.pending:
             return
-        if self._runtime.guard.watch.suspects_divergence and not self.check_weights():
+        if self.guard.watch.suspects_divergence and not self.check_weights():
             return
         self.flat.synchronize()
         self._answer()
 
     def receive(self) -> None:
-        if not self._consensus.is_loaded and not self._runtime.guard.recovery.pending:
+        """Merge the weights received from peers into the model, without starting a new exchange."""
+        if not self.snapshots.is_loaded and not self.guard.recovery.pending:
             self.flat.synchronize()
             self.algorithm.poll(self.steps)
 
     def _answer(self) -> None:
         self.algorithm.idle(self.steps)
-        self._consensus.publish_if_due()
-
-    def _settle_new_loads(self) -> None:
-        if self._load_watch is not None and self._load_watch.has_new_loads:
-            self._settle_loads(ends_step=False)
-
-    def count_sent_bytes(self) -> int:
-        return self.payload.sent_bytes
+        self.snapshots.publish_if_due()
 
     def stats(self) -> dict[str, float | None]:
         """Return cumulative message counts, and the message staleness in steps since the last call."""
@@ -341,7 +332,7 @@ class VectorGossip(PeerExchange):
             "returned": counters.returned,
             "skipped": counters.skipped,
             "skipped_bandwidth": counters.skipped_bandwidth,
-            "sent_bytes": self.count_sent_bytes(),
+            "sent_bytes": self.counter.sent_bytes(),
             "merged_bytes": self.payload.merged_bytes,
             "peers": len(self.queue.peers),
             "staleness_mean": mean_staleness,
@@ -368,8 +359,8 @@ class VectorGossip(PeerExchange):
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._check_state(state, "generator")
-        self._loaded_job_step = state.get("job_step", 0)
+        check_state(self, state, "generator")
+        self.counter.loaded_job_step = state.get("job_step", 0)
         version, internal_state, gauss_next = state["generator"]
         self._generator.setstate((version, tuple(internal_state), gauss_next))
         if self._copier.codec is None or "compressors" not in state:
@@ -403,7 +394,7 @@ class VectorGossip(PeerExchange):
             self.algorithm.discover()
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
         self.holds_consensus = self._hand_over_mass(timeout_s)
-        self._left = True
+        self.departure.has_left = True
 
     def _contribute(self, timeout_s: float, must_be_last: bool | None = None) -> bool:
         """Average along a chain of hosts if all workers finish together, and otherwise hand the mass to a peer."""

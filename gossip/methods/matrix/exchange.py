@@ -7,7 +7,6 @@ the central variable, kept by worker 0. A column-stochastic matrix runs as push-
 import copy
 from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
@@ -18,8 +17,9 @@ from torch.optim import Optimizer
 
 from gosgd.gossip import periods
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
+from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication_matrices import Mix, PushSumMix, SyncMixing, combine_rules
-from gosgd.gossip.methods.base import METHODS, log
+from gosgd.gossip.methods.base import METHODS, check_state, log
 from gosgd.gossip.methods.matrix.options import (
     NUM_CHECKED_OPS,
     SEED_ADVICE,
@@ -29,7 +29,7 @@ from gosgd.gossip.methods.matrix.options import (
     check_streamed_matrix,
 )
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.methods.overlapping import Overlapping
+from gosgd.gossip.methods.overlapping import GlobalSnapshots, Overlapping
 from gosgd.gossip.rules import DiLoCo, UpdateRule
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
 from gosgd.gossip.rules.execution.runner import RuleRunner
@@ -44,6 +44,16 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.utils.errors import ConfigError, UserError
 
 
+class WeightedSnapshots(GlobalSnapshots):
+    _exchange: MatrixExchange
+
+    def publish(self) -> None:
+        super().publish()
+        if self._exchange.job.hosts is not None and not self._exchange._masses.are_equal:
+            mean = self._exchange._mass_weighted_mean(self._exchange.flat.vector.clone())
+            self.mean = self.mean and self.mean._replace(vector=mean)
+
+
 @METHODS.register(MatrixConfig)
 class MatrixExchange(Overlapping):
     """Synchronous decentralized SGD (D-PSGD or SGP) with any topology or sequence of mixing matrices.
@@ -54,6 +64,7 @@ class MatrixExchange(Overlapping):
 
     Options: ClassVar[type[MethodConfig]] = MatrixConfig
     traits = LockstepTraits(replicates=True)
+    snapshots_class = WeightedSnapshots
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -93,14 +104,26 @@ class MatrixExchange(Overlapping):
         self._lr_scaling = LearningRateScaling(lambda: self.lr_factor, self.flat)
         self.tracer.lr_factor = lambda: self._lr_scaling.applied
         if self._may_use_push_sum:
-            self._lr_scaling.search(p for module in (self._model, *self._other_modules) for p in module.parameters())
+            self._lr_scaling.search(p for module in self.modules for p in module.parameters())
+
+        self.departure.on_release.append(self._lr_scaling.close)
+        if self.rule_runner is not None:
+            self.departure.on_release.append(self.rule_runner.close)
+            self.tracer.obstacle = NO_TRACE_MESSAGE
+        if self._may_use_center:
+            self.loads.adopt = self._adopt_loads
+        rule = self._rules and self._rules.rule
+        self.loads.has_outer_optimizer = isinstance(rule, DiLoCo) and (rule.outer_lr, rule.outer_momentum) != (1, 0)
 
     # ---- Startup
 
+    def _open_transport(self) -> Transport:
+        self.check_exchanges(self.options, self.job.workers)  # before the rank is reserved
+        return super()._open_transport()
+
     @classmethod
-    def check_method_options(cls, options: MethodConfig, workers: int) -> None:
-        """Also reject a subclass that declares exchanges which the inherited `step` cannot perform."""
-        super().check_method_options(options, workers)
+    def check_exchanges(cls, options: MethodConfig, workers: int) -> None:
+        """Reject a subclass that declares exchanges which the inherited `step` cannot perform."""
         if type(options).exchanges is MatrixConfig.exchanges or cls.step is not MatrixExchange.step:
             return
         for rule in options.exchanges(workers):
@@ -125,11 +148,6 @@ class MatrixExchange(Overlapping):
         if self._rules is not None and self.rule_runner is not None:
             self._rules.attach(optimizer, self._before_update)
 
-    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        if self.rule_runner is not None:
-            raise UserError(NO_TRACE_MESSAGE)
-        super().record(folder, updates, job_step)
-
     def _weights_ready(self) -> None:
         """Initialize central and push-sum weights unless restored, and check that all workers use the same schedule."""
         super()._weights_ready()
@@ -137,7 +155,7 @@ class MatrixExchange(Overlapping):
         if 0 in self._vectors_by_row:
             if self.steps == 0 or not self._center_restored:
                 self._vectors_by_row[0].copy_(self.flat.vector)
-            self._record_center(self._vectors_by_row[0])
+            self.tracer.center(self._vectors_by_row[0], self.steps)
         if self._may_use_push_sum and not self._has_loaded_masses:
             mixing_ops = map(self._schedule.at, range(self.steps))
             applied_ops = (
@@ -155,7 +173,7 @@ class MatrixExchange(Overlapping):
                 self._check_schedule()
         if self.job.rank == 0 and isinstance(self.options, MatrixConfig):
             for warning in self.options.option_warnings():
-                self._show(f"warning: {warning}")
+                self.show(f"warning: {warning}")
         self._start_rules()
 
     def _constant_op(self) -> Mix | None:
@@ -207,7 +225,7 @@ class MatrixExchange(Overlapping):
             self.start()
         self._rules.begin_step(self.steps)
         if self._rules.main_runner.overrides("gradient"):
-            self._settle_loads(ends_step=False)
+            self.loads.settle(ends_step=False)
             last_step = self._schedule.next_due(self.steps)
             with self.job.clock.recorder.during("exchange"):
                 self._rules.change_gradient(self._round_mixing_op(last_step))
@@ -260,16 +278,6 @@ class MatrixExchange(Overlapping):
             mass_ratio=float(local_mass / masses.values[self.job.rank]),
             masses=masses.values.tolist(),
         )
-
-    def _has_outer_optimizer(self) -> bool:
-        rule = self._rules and self._rules.rule
-        return isinstance(rule, DiLoCo) and (rule.outer_lr, rule.outer_momentum) != (1, 0)
-
-    def _remembers_weights(self) -> bool:
-        return self._may_use_center or super()._remembers_weights()
-
-    def _keeps_overwrites(self) -> bool:
-        return not self._may_use_center and super()._keeps_overwrites()
 
     def _restart_tensors(self, indices: Sequence[int]) -> None:
         super()._restart_tensors(indices)
@@ -341,7 +349,7 @@ class MatrixExchange(Overlapping):
         return float(self._masses.values[self.job.rank])
 
     @property
-    def lr_factor(self) -> float:
+    def lr_factor(self) -> float:  # type: ignore[override]
         """Learning rate multiplier: 1 / push-sum weight. A loop without an optimizer must scale its updates by it."""
         self._lr_factor_was_read = True
         return 1 / self._local_mass
@@ -357,20 +365,14 @@ class MatrixExchange(Overlapping):
 
     def _set_published_mass(self) -> None:
         mass_units = int(TOTAL_MASS * self._local_mass / self.job.workers)
-        self._consensus.masses = [mass_units] * self.transport.blocks
+        self.snapshots.masses = [mass_units] * self.transport.blocks
 
     def _mass_weighted_mean(self, weights: Tensor) -> Tensor:
         return self._all_reduce_mean(weights.mul_(self._local_mass), "the weighted average")
 
-    def publish(self) -> None:
-        super().publish()
-        if self.job.hosts is not None and not self._masses.are_equal:
-            mean = self._mass_weighted_mean(self.flat.vector.clone())
-            self._mean = self._mean and self._mean._replace(vector=mean)
-
     def average(self) -> None:
         """Replace every worker's model with the mean of all models, weighted by push-sum weight."""
-        self._settle_loads(ends_step=False)
+        self.loads.settle(ends_step=False)
         self._apply_transfer()
         if self._masses.are_equal:
             super().average()
@@ -408,13 +410,6 @@ class MatrixExchange(Overlapping):
         self._agreement = self._neighbour_exchange.group = None
         return self._leave_group()
 
-    def release(self, last: bool) -> None:
-        """Remove the optimizer hooks and release the shared memory."""
-        self._lr_scaling.close()
-        if self.rule_runner is not None:
-            self.rule_runner.close()
-        super().release(last)
-
     # ---- Metrics and checkpointing
 
     def central(self) -> Tensor | None:
@@ -445,7 +440,7 @@ class MatrixExchange(Overlapping):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a `state_dict`. If worker 0 did not save it, the central weights restart from worker 0's model."""
-        self._check_state(state, "central")
+        check_state(self, state, "central")
         self._load_transfer(state)
         self._center_was_updated = state["central"] and self._may_use_center
         self._has_loaded_masses = True

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from fractions import Fraction
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -20,7 +19,8 @@ from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJ
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.methods.asynchronous_rule import AsynchronousRule
-from gosgd.gossip.methods.base import METHODS
+from gosgd.gossip.methods.base import METHODS, check_state
+from gosgd.gossip.methods.construction import vector_spec
 from gosgd.gossip.methods.p2p import records
 from gosgd.gossip.methods.p2p.leaving import Shutdown
 from gosgd.gossip.methods.p2p.link import ChannelLink
@@ -34,7 +34,6 @@ from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
 from gosgd.gossip.rules.peer_rule import PeerMessage
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.traits.peers import GossipTraits
-from gosgd.utils.errors import UserError
 
 _FINGERPRINT_SALT = 0x9EE201
 """XORed into the model hash that workers compare on joining, so that another method or wire format is rejected."""
@@ -56,10 +55,12 @@ class PeerToPeer(PeerExchange):
         self._weights = WorkingCopy(self.flat, pool)
         buffer_bytes = self.transport.spec.slot_bytes
         self.queue = Channels(self.transport, buffer_bytes, self._receive, buffer_bytes // 2, pool.take, pinner)
-        self._link = ChannelLink(self.queue, self.flat, self._neighbours, self.seed, lambda line: self._show(line))
-        self._rule = AsynchronousRule(self.options.update_rule(), self, lambda line: self._show(line))
+        self._link = ChannelLink(self.queue, self.flat, self._neighbours, self.seed, lambda line: self.show(line))
+        self._rule = AsynchronousRule(self.options.update_rule(), self, lambda line: self.show(line))
         self._rule.on_restore = self._disconnect_all
         self.rule_runner = self._rule.runner
+        self.departure.on_release.append(self.rule_runner.close)
+        self.tracer.obstacle = NO_TRACE_MESSAGE
         self._tau = Fraction(self.options.tau).limit_denominator(1000)
         self._time_at_start = 0.0
         self._is_healthy: bool | None = None  # None until the weights are checked in this round of hooks
@@ -75,7 +76,7 @@ class PeerToPeer(PeerExchange):
         job = self.job
         # This rejects a rank outside the graph, which must happen before the rank is reserved.
         self._neighbours = self.options.neighbours(job.rank, job.directory.founders, self.seed)
-        spec = self._vector_spec(MESSAGE_BUFFERS)
+        spec = vector_spec(self.options, self.flat, MESSAGE_BUFFERS)
         fingerprint = spec.fingerprint ^ _FINGERPRINT_SALT
         spec = replace(spec, slot_bytes=slot_bytes(self.flat.vector.nbytes), fingerprint=fingerprint)
         if job.hosts is None:
@@ -86,9 +87,6 @@ class PeerToPeer(PeerExchange):
         """Register an optimizer, and attach the rule's gradient hook to it."""
         super().overlap(optimizer)
         self._rule.attach(optimizer)
-
-    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        raise UserError(NO_TRACE_MESSAGE)
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job, then initialize the rule from the initial weights; see `PeerExchange.start`."""
@@ -109,11 +107,11 @@ class PeerToPeer(PeerExchange):
 
     def answer(self) -> None:
         """Call the rule's `on_message` while training is paused or finished."""
-        if not self._consensus.is_loaded and self._trains() and self.status.state == State.ACTIVE:
+        if not self.snapshots.is_loaded and self.departure.is_in_job() and self.status.state == State.ACTIVE:
             self.flat.synchronize()
             self._communicate()
             self._recover_if_diverged()
-            self._consensus.publish_if_due()
+            self.snapshots.publish_if_due()
 
     def _communicate(self, calls_after_step: bool = False) -> None:
         self._is_healthy = None
@@ -180,7 +178,7 @@ class PeerToPeer(PeerExchange):
     def _load_peer_weights(self, vector: torch.Tensor, steps: int, seconds: float) -> None:
         self.flat.load(vector)
         self._has_received_weights = True
-        if not self._process_steps:
+        if not self.counter.process_steps:
             self.steps, self._time_at_start = steps, seconds
 
     def _has_valid_weights(self) -> bool:
@@ -188,7 +186,7 @@ class PeerToPeer(PeerExchange):
         if self.status.state != State.ACTIVE:
             return False
         if self._is_healthy is None:
-            watch = self._runtime.guard.watch
+            watch = self.guard.watch
             self._is_healthy = watch.is_within_limit(watch.measure(self.flat.vector[: self.flat.parameter_size]))
         return self._is_healthy
 
@@ -241,8 +239,8 @@ class PeerToPeer(PeerExchange):
         return {"rule": self._rule.state_dict(), "link": link, **super().state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._check_state(state, "link")
-        self._loaded_job_step = state["job_step"]
+        check_state(self, state, "link")
+        self.counter.loaded_job_step = state["job_step"]
         self._rule.load_state_dict(state["rule"])
         link = state["link"]
         self._time_at_start = link["time"]
@@ -263,7 +261,3 @@ class PeerToPeer(PeerExchange):
         if not holds_final_model:
             self.status.become_gone()
         return holds_final_model
-
-    def release(self, last: bool) -> None:
-        self.rule_runner.close()
-        super().release(last)

@@ -133,7 +133,7 @@ class RecentConsensus:
         expected |= set(view.awaited_founders())
         missing = sorted(expected - set(ranks))
         if missing and missing != self._reported:
-            hint = "If they are still running, call exchange.publish_regularly() on every worker before training"
+            hint = "If they still run, call exchange.snapshots.publish_regularly() on every worker before training"
             if self._publishing.skips_other_hosts:
                 hint = "The link is too slow to download them during training"
             _log.warning(

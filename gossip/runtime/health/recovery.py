@@ -48,14 +48,14 @@ def reported_divergence(directory: ShmDirectory) -> str | None:
 class Recovery:
     """Replaces a worker's diverged weights and resets its optimizers, whose state contains the bad gradients.
 
-    Args:
+    Attributes:
         replace: tries to load weights from a peer or the parameter server; None if the method cannot do so.
     """
 
-    def __init__(self, job: Job, watch: DivergenceMonitor, replace: Callable[[], RecoveryResult] | None) -> None:
+    def __init__(self, job: Job, watch: DivergenceMonitor) -> None:
         self._job = job
         self._watch = watch
-        self._replace = replace
+        self.replace: Callable[[], RecoveryResult] | None = None
         self._divergence: Divergence | None = None
         self._description = ""
         self._steps: deque[int] = deque(maxlen=MAX_RECOVERIES)
@@ -78,14 +78,14 @@ class Recovery:
             if self._divergence is None:
                 return True
             self._report(self._divergence, step)
-        result = RecoveryResult.IMPOSSIBLE if self._replace is None else self._replace()
+        result = RecoveryResult.IMPOSSIBLE if self.replace is None else self.replace()
         if result is RecoveryResult.PENDING:
             return False
         finite = self._divergence.finite
         self._divergence = None
         if result is RecoveryResult.DONE:
             self._resume(step)
-        elif self._replace is None and not finite:
+        elif self.replace is None and not finite:
             raise self._error("this exchange method cannot replace the weights of a worker")
         elif not finite:
             raise self._error("no other worker has finite weights")

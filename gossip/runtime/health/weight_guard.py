@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from gosgd.gossip.runtime.health.recovery import DivergedError, Recovery, RecoveryResult
+from gosgd.gossip.runtime.health.recovery import DivergedError, Recovery
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.divergence import DivergenceMonitor
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -13,24 +13,16 @@ class WeightGuard:
     """Monitors a worker's weights and triggers recovery when they diverge.
 
     Args:
-        replace: tries to load weights from a peer or the parameter server; None if the method cannot do so.
         trains: returns whether the worker is still exchanging weights. If not, no recovery is attempted.
         give_up: callback that removes this worker from the job if recovery fails.
     """
 
-    def __init__(
-        self,
-        job: Job,
-        flat: FlatParameters,
-        replace: Callable[[], RecoveryResult] | None,
-        trains: Callable[[], bool],
-        give_up: Callable[[], None],
-    ) -> None:
+    def __init__(self, job: Job, flat: FlatParameters, trains: Callable[[], bool], give_up: Callable[[], None]) -> None:
         self._flat = flat
         self._is_training = trains
         self._leave_job = give_up
         self.watch = DivergenceMonitor(flat, job.shard or Shard())
-        self.recovery = Recovery(job, self.watch, replace)
+        self.recovery = Recovery(job, self.watch)
 
     def after_step(self, step: int, process_steps: int) -> None:
         """Check all weights if a quick test suggests NaN or exploding values, or if a recovery is still under way."""

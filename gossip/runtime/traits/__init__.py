@@ -1,1 +1,1 @@
-"""Method traits: how the workers of each exchange method start, resume, evaluate, stop and restart."""
+"""Method traits: how the workers of each exchange method are connected and restarted."""

@@ -1,7 +1,6 @@
 """Traits of `balanced_sync`: synchronous training that continues when any worker fails."""
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.runtime.traits.base import CheckpointStore
 from gosgd.gossip.runtime.traits.peers import FaultTolerantTraits
 from gosgd.utils.errors import UserError
 
@@ -11,8 +10,6 @@ class BalancedTraits(FaultTolerantTraits):
 
     steps_together = True
     divides_batches = True
-
-    # ---- called by the launcher
 
     def check_unequal_speeds(self) -> None:
         raise UserError(
@@ -27,21 +24,3 @@ class BalancedTraits(FaultTolerantTraits):
     def completed_steps(self, view: JobView, here: int, workers: int) -> int:
         """Return the global step times the local worker count. Per-worker counters may lag after a failure."""
         return here * (view.common_step() or 0)
-
-    # ---- called by each worker
-
-    def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
-        """Read a checkpoint after a restart too, as a fallback in case no live peer has the training state."""
-        return resume or restarted
-
-    def find_checkpoint[Checkpoint](self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
-        """Read the checkpoint with the most steps."""
-        return store.furthest() if resume else None
-
-    def takes_state_of(self, worker: int) -> bool:
-        """Return True: all workers have the same state."""
-        return True
-
-    def first_step(self, own_step: int | None, job_step: int) -> int:
-        """Resume at the global step, because local step counts differ in checkpoints written by a gossip method."""
-        return job_step

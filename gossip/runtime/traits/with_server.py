@@ -1,6 +1,7 @@
 """Traits of the parameter-server methods `downpour` and asynchronous `easgd`."""
 
 import threading
+from typing import Any, Self
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, root
 from gosgd.gossip.communication.parameter_server.server import Server
@@ -15,6 +16,11 @@ class ParameterServerTraits(RejoiningTraits):
     network = "sockets"
     restarts_server = True
     """Whether a failed server is restarted. Otherwise the job ends with it."""
+
+    def for_job(self, method: str, options: Any) -> Self:
+        traits = super().for_job(method, options)
+        traits.restarts_server = options.server_loss == "restart"
+        return traits
 
     def check_host(self) -> None:
         """Check that the parameter server's socket path fits the length limit of Unix sockets."""

@@ -11,6 +11,7 @@ from pydantic import Field
 from gosgd.configs.yaml_document import parse
 from gosgd.gossip.communication_matrices import Average, PeerMixing, Schedule, messages
 from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods.base import implementation
 from gosgd.gossip.methods.custom_code import custom_class, describe_unmodelled_code
 from gosgd.gossip.methods.diloco import DiLoCoConfig
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, INITIAL_RHO
@@ -69,7 +70,7 @@ class Case:
 
     def method_traits(self) -> MethodTraits:
         assert self.live is not None
-        return METHODS.get(self.live).variant(self.config).traits_for(self.method, self.config)
+        return implementation(METHODS.get(self.live), self.config).traits.for_job(self.method, self.config)
 
 
 def build_cases(args: argparse.Namespace) -> list[Case]:

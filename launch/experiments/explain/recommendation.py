@@ -3,6 +3,8 @@
 from typing import Any
 
 from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods.base import implementation
+from gosgd.gossip.methods.custom_code import check_method_options
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -116,8 +118,8 @@ def one_worker_per_host(dry_run: DryRun, cluster: Cluster, stragglers: Straggler
 def _validated(sections: dict[str, Any]) -> RunConfig:
     run = RunConfig.model_validate(sections)
     method = METHODS.get(run.exchange.method)
-    method.check_method_options(run.exchange, run.run.workers)
-    check_parallelism(run, method.variant(run.exchange), run.exchange)
+    check_method_options(method, run.exchange, run.run.workers)
+    check_parallelism(run, implementation(method, run.exchange), run.exchange)
     return run
 
 

@@ -112,10 +112,10 @@ def test_record_rejects_exchange_that_cannot_be_replayed(monkeypatch, tmp_path):
         monkeypatch.delenv(name, raising=False)
     narrow = gosgd.build("none", make_model("mlp").bfloat16())
     with pytest.raises(ValueError, match=r"bfloat16 .*use float16, float32 or float64"):
-        narrow.record(tmp_path, updates=True)
+        narrow.tracer.begin(tmp_path, updates=True)
     narrow.step()
-    with pytest.raises(ValueError, match=r"record\(\) was called after the exchange had started \(at step 1\)"):
-        narrow.record(tmp_path, updates=True)
+    with pytest.raises(ValueError, match=r"the exchange had started \(at step 1\); begin a trace before"):
+        narrow.tracer.begin(tmp_path, updates=True)
     narrow.close()
     assert not list(tmp_path.iterdir())
 

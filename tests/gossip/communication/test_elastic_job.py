@@ -43,17 +43,17 @@ def test_new_host_gets_global_step_after_all_initial_workers_left():
         founders = job.start("A", 0, 1)
         job.train(10)
         (second,) = job.start("B", 2)
-        assert second.job_step == 10
+        assert second.counter.job_step == 10
         job.train(10)
         job.lose(*founders)
         job.train(10)
         (third,) = job.start("C", 3)
-        assert third.total_steps() == second.total_steps() == 60
+        assert third.counter.total_steps() == second.counter.total_steps() == 60
         assert third.view.has_begun()
         job.leave(second)
         (moved,) = job.start("D", 0)
         assert moved.me == WorkerId(0, 1)
-        assert moved.total_steps() == 60
+        assert moved.counter.total_steps() == 60
         assert torch.equal(moved.flat.vector, third.flat.vector)
         until(lambda: JobHistory.read(job.directories["D"]).steps == 60)
 
@@ -65,7 +65,7 @@ def test_joining_from_checkpoint_does_not_double_count_steps():
         second = job.build("B", 1)
         second.load_state_dict(first.state_dict())
         job.wait(job.begin(second.start, 10, job.ended.is_set))
-        assert (first.job_step, second.job_step) == (10, 10)
+        assert (first.counter.job_step, second.counter.job_step) == (10, 10)
 
 
 def test_restarted_worker_finds_other_hosts_after_rendezvous_store_is_lost():
@@ -77,7 +77,7 @@ def test_restarted_worker_finds_other_hosts_after_rendezvous_store_is_lost():
         job.store = HashStore()
         job.store.add("job/lives/1", 1)
         (again,) = job.start("B", 1)
-        assert again.total_steps() == first.total_steps() == 10
+        assert again.counter.total_steps() == first.counter.total_steps() == 10
 
 
 def footprint(job, worker):
@@ -101,7 +101,7 @@ def test_repeated_joins_and_leaves_leak_no_resources():
             visitors = [*job.start("A", 1), *job.start("B", 2)]
             job.train(2)
             for visitor in visitors:
-                visitor.publish()
+                visitor.snapshots.publish()
             job.leave(*visitors)
             until(lambda: job.answer() or not first.queue.peers)
 
@@ -112,7 +112,7 @@ def test_repeated_joins_and_leaves_leak_no_resources():
             visit()
         # A message buffer may be added at any time, but a leak would add at least one resource in each of the 3 visits.
         until(lambda: job.answer() or all(count < before[name] + 3 for name, count in footprint(job, first).items()))
-        assert first.total_steps() == 6 * 3 * 2
+        assert first.counter.total_steps() == 6 * 3 * 2
 
 
 def test_reconnecting_worker_raises_if_its_rank_was_reassigned(monkeypatch):
@@ -127,7 +127,7 @@ def test_reconnecting_worker_raises_if_its_rank_was_reassigned(monkeypatch):
                 absent.step()
         with pytest.raises(ReplacedError, match="the job has given its rank to another worker"):
             until(absent.answer)
-        assert first.total_steps() == 0, "no weights of the job contain the steps that it has made alone"
+        assert first.counter.total_steps() == 0, "no weights of the job contain the steps that it has made alone"
 
 
 def test_new_host_raises_if_no_peer_can_send_weights(monkeypatch):
@@ -220,7 +220,7 @@ def test_hosts_agree_on_final_model_when_last_active_worker_fails():
         last.status.set_stop_reason(StopReason.ALL_STEPS_DONE)
         last.status.withdraw_from_chain()  # otherwise the other workers wait for it until they time out
         job.workers = [last]
-        leaving = [job.begin(worker.leave) for worker in others]
+        leaving = [job.begin(worker.departure.leave) for worker in others]
         until(lambda: job.answer() or all(worker.status.gone for worker in others))
         job.lose(last)
         assert job.wait(*leaving) == [True, True]

@@ -359,7 +359,7 @@ def test_host_rejoining_from_checkpoint_does_not_change_global_step(monkeypatch)
         for exchange in (here, there):
             for _ in range(30):
                 exchange.step()
-        until(lambda: here.job_step == there.job_step == 30)
+        until(lambda: here.counter.job_step == there.counter.job_step == 30)
         checkpoint = there.state_dict()
         there.abandon()
         assert not there.job.directory.path.exists()
@@ -369,20 +369,20 @@ def test_host_rejoining_from_checkpoint_does_not_change_global_step(monkeypatch)
         joining = pool.submit(again.start, 30, ended.is_set)
         until(lambda: here.answer() or joining.done())
         assert joining.result(), "it has received weights"
-        assert (here.job_step, again.job_step) == (30, 30)
+        assert (here.counter.job_step, again.counter.job_step) == (30, 30)
 
         # Restart the first host too, so that no remaining worker has met the original worker of the second host.
         for _ in range(10):
             here.step()
             again.step()
-        until(lambda: here.job_step == again.job_step == 40)
+        until(lambda: here.counter.job_step == again.counter.job_step == 40)
         checkpoint = here.state_dict()
         here.abandon()
         last = enter(0)
         last.load_state_dict(checkpoint)
         joining = pool.submit(last.start, 40, ended.is_set)
         until(lambda: again.answer() or joining.done())
-        assert (last.job_step, again.job_step) == (40, 40)
+        assert (last.counter.job_step, again.counter.job_step) == (40, 40)
 
 
 def test_training_without_weight_exchange_is_rejected_on_multiple_hosts(one_of_two):

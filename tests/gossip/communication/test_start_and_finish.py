@@ -71,7 +71,7 @@ def build(monkeypatch):
                     model = nn.Linear(320, 320, bias=False, dtype=dtype)
                     workers.append(gosgd.build(method, model, job=job, **options))
                     stack.callback(workers[-1].abandon)
-                    workers[-1].publish_regularly(False)
+                    workers[-1].snapshots.publish_regularly(False)
             return workers
 
         yield build_workers
@@ -128,7 +128,7 @@ def test_the_final_average_takes_one_copy_per_link(build, downloads, method):
     workers = build(((0,), (1, 2), (3, 4)), method)
     start(workers)
     expected = randomize(workers).mean(0)
-    assert together(workers, lambda worker: worker.leave()) == [True, False, False, False, False]
+    assert together(workers, lambda worker: worker.departure.leave()) == [True, False, False, False, False]
     torch.testing.assert_close(workers[0].flat.vector, expected)
     assert downloads(workers) == pytest.approx([1, 0, 1, 0, 0], abs=0.01)
     assert not workers[0].missing_workers
@@ -200,7 +200,7 @@ def test_the_final_average_respects_masses_and_messages_in_flight(build):
         queue, algorithm = worker.queue, worker.algorithm
         until(lambda worker=worker: worker.receive() or worker.queue.available(0))
         assert algorithm.push(queue.available(0)[0], algorithm.masses[block] // (block + 1), 0, block)
-    assert together(workers, lambda worker: worker.leave()) == [True, False, False]
+    assert together(workers, lambda worker: worker.departure.leave()) == [True, False, False]
     torch.testing.assert_close(workers[0].flat.vector, expected)
     ledger = audit(workers[0].transport, 3)
     assert (sum(ledger.held.values()), ledger.lost, ledger.balanced) == (TOTAL_MASS + ledger.minted, 0, True)
@@ -329,7 +329,7 @@ def test_the_final_consensus_error_is_estimated_from_samples(build, downloads):
     start(workers)
     weights = randomize(workers)
     samples = [FinalSamples(worker.transport, worker.flat, lambda: False) for worker in workers]
-    together(workers, lambda worker: worker.leave())
+    together(workers, lambda worker: worker.departure.leave())
     downloads(workers)
     error, _ = samples[0].estimate_error([worker.me for worker in workers])
     assert error == pytest.approx(float((weights - weights.mean(0)).square().sum()), rel=0.03)
@@ -349,8 +349,8 @@ def test_snapshots_are_downloaded_only_for_evaluations_that_fit_the_link(build, 
         publish(step)  # before setting the bandwidth, or a faster link would fetch the previously skipped snapshot
         here.publishing.budget.record_probe(bytes_per_s, 1.0)
         here.publishing.plan_downloads(step)
-        until(lambda: here.all_published(step))
-        return here.consensus().steps
+        until(lambda: here.snapshots.all_published(step))
+        return here.snapshots.consensus().steps
 
     assert evaluate(10, bytes_per_s=1e9) == [10, 10]
     publish(15)  # published for a checkpoint, not an evaluation

@@ -64,8 +64,8 @@ class Quadratic:
         self.curvature, self.center = torch.tensor(np.stack([CURVATURE[rank], CENTERS[rank]]), device=device)
         self.optimizer = torch.optim.SGD(self.model.parameters(), LR)
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
-        self.exchange.report_to(self.lines.append)
-        self.exchange.publish_regularly(False)
+        self.exchange.show = self.lines.append
+        self.exchange.snapshots.publish_regularly(False)
 
     def start(self, steps=0, state=None):
         if state is not None:
@@ -85,7 +85,7 @@ class Quadratic:
         for _ in range(steps):
             self.step()
             if disturbed:
-                self.exchange.measure_consensus_error()
+                self.exchange.snapshots.measure_error()
                 self.exchange.state_dict()
             history.append(torch.cat([self.model[0].detach(), self.model.variance]))
         return torch.stack(history).cpu().numpy()

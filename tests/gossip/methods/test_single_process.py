@@ -113,7 +113,7 @@ def test_state_dict_without_central_weights_restores_global_step(alone):
     exchange = gosgd.build("downpour", make_model("mlp"))
     exchange.load_state_dict({"job_step": 30})
     exchange.start(20)
-    assert exchange.job_step == 30
+    assert exchange.counter.job_step == 30
     exchange.close()
 
 

@@ -97,8 +97,8 @@ class Attached:
         self.rank, self.lines = rank, []
         self.model, self.optimizer = network(device)
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
-        self.exchange.report_to(self.lines.append)
-        self.exchange.publish_regularly(False)
+        self.exchange.show = self.lines.append
+        self.exchange.snapshots.publish_regularly(False)
 
     def train(self, last_step):
         steps = range(self.exchange.steps + 1, last_step + 1)

@@ -33,7 +33,7 @@ class Quadratic:
         self.optimizer = torch.optim.SGD(self.model.parameters(), LR)
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
         self.lines = []
-        self.exchange.report_to(self.lines.append)
+        self.exchange.show = self.lines.append
 
     def descend(self, steps):
         for _ in range(steps):

@@ -25,7 +25,7 @@ class Evaluator(Worker):
             return self.vector(), ranks, [record.getMessage() for record in self.records.buffer]
 
     def has_all(self, step):
-        return self.exchange.all_published(step)
+        return self.exchange.snapshots.all_published(step)
 
 
 class Large(Evaluator):
@@ -34,7 +34,7 @@ class Large(Evaluator):
     def __init__(self, *arguments, **options):
         consensus_model._REQUEST_POLL_S = 0.0
         super().__init__(*arguments, **options)
-        self.exchange._consensus.schedule._enabled = False
+        self.exchange.snapshots.schedule._enabled = False
 
 
 def in_turn(workers, rounds, lr=0.0):

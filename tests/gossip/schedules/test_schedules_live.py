@@ -32,7 +32,7 @@ class Descending(Worker):
         self.optimizer = torch.optim.SGD([self.weight], LR)
         self.exchange = gosgd.attach(nn.ParameterList([self.weight]), self.optimizer, method=method, seed=3, **options)
         if trace:
-            self.exchange.record(trace, updates=True)
+            self.exchange.tracer.begin(trace, updates=True)
 
     def descend(self, steps):
         for _ in range(steps):
@@ -45,7 +45,7 @@ class Descending(Worker):
         return self.weight.detach().cpu().numpy().copy()
 
     def consensus(self):
-        return self.exchange.consensus().vector.cpu().numpy()
+        return self.exchange.snapshots.consensus().vector.cpu().numpy()
 
     def masses(self):
         return {key: value for key, value in self.exchange.state_dict().items() if key != "center"}

@@ -53,9 +53,9 @@ def train(method: str, steps: int, steps_together: int = 0, **options: object) -
                 reference_optimizer.zero_grad()
         with torch.no_grad():
             loss_of(model, held_out)
-        exchange.total_steps = lambda earlier: 10 + rank  # as if another replica had stepped meanwhile
+        exchange.counter.total_steps = lambda earlier: 10 + rank  # as if another replica had stepped meanwhile
         assert exchange.progress(100) == exchange.progress(100) == torch.tensor((10 + rank // 2 * 2) / 100)
-        del exchange.total_steps
+        exchange.counter.total_steps = exchange.view.total_steps
     result = {"holds_consensus": exchange.holds_consensus, "loss": float(loss_of(model, held_out)), **exchange.stats()}
     model.reshard()
     with torch.no_grad():

@@ -23,7 +23,7 @@ class Personal(Worker):
         exchanged = self.model.body if only_body else self.model
         self.exchange = gosgd.attach(exchanged, self.optimizer, method=method, **options)
         self.lines = []
-        self.exchange.report_to(self.lines.append)
+        self.exchange.show = self.lines.append
 
     def step(self):
         with torch.no_grad():

@@ -58,7 +58,7 @@ def in_backward():
 def note_slots_and_fail_once():
     exchange = sys.modules["gosgd.extras.run.process"].current_process().strategy.trainings.exchange
     if exchange.status.process_steps > 1:
-        mark(f"{exchange.transport.slots()} slots in {exchange.memory_in_use}")
+        mark(f"{exchange.transport.slots()} slots in {exchange.transport.describe_slots(exchange.flat.vector.device)}")
     if step == FAULT_STEP and traits["fails"] == str(rank) and not Path("failed").exists():
         Path("failed").touch()
         raise RuntimeError("CUDA out of memory. Tried to allocate 2.00 GiB")

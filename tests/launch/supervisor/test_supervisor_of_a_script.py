@@ -40,7 +40,7 @@ def main(arguments):
                 (folder / "returned").touch()
             time.sleep(0.001)
     if exchange.holds_consensus:
-        summary = dict(method="gosgd", workers=2, steps=exchange.job_step, samples_per_second=0, seconds=0)
+        summary = dict(method="gosgd", workers=2, steps=exchange.counter.job_step, samples_per_second=0, seconds=0)
         summary |= dict(mass_total=None, consensus_error=None, interrupted=False, job=-1)
         (folder / "final").mkdir()
         (folder / "final/summary.json").write_text(json.dumps(summary))
@@ -72,7 +72,7 @@ def supervise(folder: Path, fault: str, monkeypatch) -> int:
     job = JobOfScript(
         fault=fault,
         directory=RunDirectory(folder / "run"),
-        method_traits=GoSGD.traits_for("gosgd", GoSGD.Options()),
+        method_traits=GoSGD.traits.for_job("gosgd", GoSGD.Options()),
         limits=ProcessLimits(max_workers=2, restarts=2, grace_s=10.0, threads=1),
         workers=2,
         steps=1000,

@@ -69,7 +69,7 @@ class ScriptRecords:
         """Write a metrics line for the exchange's steps since the previous line."""
         if (exchange := self._exchange) is not None:
             waiting = {} if waited_s is None else {"waited_s": waited_s}
-            steps = exchange.steps, exchange.status.process_steps, exchange.job_step
+            steps = exchange.steps, exchange.status.process_steps, exchange.counter.job_step
             self.write_line(*steps, lambda: exchange.stats() | waiting)
 
     def write_line(self, step: int, process_steps: int, job_step: int, stats: Callable[[], Mapping[str, Any]]) -> None:
@@ -100,7 +100,7 @@ class ScriptRecords:
         """Build the run summary. Call this while the job's shared memory still exists."""
         exchange = self._exchange
         assert exchange is not None
-        method = exchange.Options.model_fields["method"].default
+        method = exchange.traits.method
         began = exchange.job.started_at()
         summary = build_run_summary(self._run.name, method, exchange, self._directory, self._samples_per_step, began)
         summary["interrupted"] = interrupted
@@ -111,7 +111,7 @@ class ScriptRecords:
         if not interrupted and (finished := finished_workers(exchange, exchange.missing_workers)):
             reason = f"workers {finished} have finished training, but the final model lacks their last weights"
             self._deviations.extend([{"step": exchange.steps, "reason": reason, "check": "incomplete_final_model"}])
-        consensus = exchange.consensus()
+        consensus = exchange.snapshots.consensus()
         lacks_workers = not exchange.traits.steps_together and exchange.publishing.lacks_workers(at_last_step=True)
         if consensus is not None and not lacks_workers:
             summary["consensus_error"] = consensus.error

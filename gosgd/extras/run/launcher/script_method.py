@@ -76,7 +76,7 @@ def script_method_traits(options: ScriptOptions) -> MethodTraits:
             f" choose {BALANCED}, {METHODS.listed(lambda traits: traits.pushes)}, or use gosgd.attach(model, optimizer,"
             f" method={name!r}) under torchrun"
         )
-    return method.traits_for(name, checked)
+    return method.traits.for_job(name, checked)
 
 
 def _check_balanced(given: Mapping[str, Any], steps: str) -> None:

@@ -27,7 +27,7 @@ class SavedConsensus(NamedTuple):
 
     def load_into(self, exchange: Exchange) -> None:
         exchange.flat.load(self.vector)
-        exchange.further_groups.load_by_name(self.further)
+        exchange.added.load_by_name(self.further)
 
 
 class ConsensusCheckpoint:
@@ -52,16 +52,16 @@ class ConsensusCheckpoint:
             workers=exchange.job.workers,
             incarnation=exchange.me.generation,
             job=max(0, self._directory.job_number()),
-            method=exchange.Options.model_fields["method"].default,
+            method=exchange.traits.method,
             optimizer="",
             fingerprint=exchange.flat.fingerprint,
             dimension=exchange.flat.dimension,
             packages=package_versions(),
-            job_step=exchange.job_step,
+            job_step=exchange.counter.job_step,
         )
         state = {
             "vector": exchange.flat.vector,
-            "further": exchange.further_groups.values_by_name(),
+            "further": exchange.added.values_by_name(),
             "training": training,
             "progress": None if progress is None else [*progress.position, progress.batches, progress.accumulation],
             "began_at": self._file.run_began_at,
@@ -99,7 +99,7 @@ class ConsensusCheckpoint:
     def keep_decisions(self, exchange: Exchange) -> None:
         """Restore the options that the method has chosen automatically in the job that wrote the checkpoint."""
         about, state = file_format.read(self.path)
-        if about.method == exchange.Options.model_fields["method"].default:
+        if about.method == exchange.traits.method:
             exchange.options = exchange.options.resumed(state.get("decisions", {}))
 
     def read(self, exchange: Exchange) -> SavedConsensus:

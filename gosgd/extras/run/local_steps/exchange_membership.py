@@ -43,11 +43,11 @@ class ExchangeMembership:
         self.member = exchange.exchange if isinstance(exchange, ReplicatedExchange) else exchange
         self.state = ExchangeState.REPLAYS
         self.first_steps = 0
-        exchange.defer_start()
+        (exchange if isinstance(exchange, ReplicatedExchange) else exchange.hooks).defer_start()
         if self.member is not None:  # `ConsensusMeeting` swaps weights and handles the script's loads itself
             self.member.watches_loads = False
-            self.member.further_groups.stopping_reasons.discard(REASON_OUTSIDE_MODEL)  # DDP does not average them
-            self.member.further_groups.compares_copies = False  # nor does it compare frozen parameters
+            self.member.added.stopping_reasons.discard(REASON_OUTSIDE_MODEL)  # DDP does not average them
+            self.member.added.compares_copies = False  # nor does it compare frozen parameters
 
     def join(self, is_too_late: Callable[[], bool]) -> None:
         """Start the exchange, and wait until this worker has the job's current weights.
@@ -96,12 +96,12 @@ class ExchangeMembership:
             consensus = meeting.read(last_meeting) or script_weights
             state.write(consensus)
             member.flat.synchronize()
-            last = member.leave(RESTART_S)
+            last = member.departure.leave(RESTART_S)
             state.write(consensus)  # undo late messages, so the checkpoint has the weights that the script saw
             if vector is not None:
                 flat.load(vector)
             member.flat.synchronize()
-            member.release(last)
+            member.departure.release(last)
             state.write(script_weights)
         self.abandon()
         self._exchange.holds_consensus = ranks.rank == 0

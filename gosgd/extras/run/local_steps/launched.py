@@ -193,7 +193,7 @@ class LaunchedTrainings(Trainings, Listener):
                 saved.load_into(exchange)
                 steps = saved_steps
         self._records.follow(exchange)
-        exchange.report_to(self._files.directory.add_notice)
+        exchange.show = self._files.directory.add_notice
         self._started_at = time.monotonic()
         self._checkpoint_due = self._started_at + self._options.checkpoint_every_s
         return steps
@@ -229,7 +229,7 @@ class LaunchedTrainings(Trainings, Listener):
         assert self.exchange is not None
         self._records.write_metrics(self.ranks.waited_s)  # now, so that the final wait does not count as step time
         if self.exchange.status.started and self.exchange.job.hosts is None:
-            self.exchange.publish_without_recovery()
+            self.exchange.snapshots.publish_without_recovery()
 
     def ends(self, last: bool) -> None:
         """Store the summary of a finished training run, and checkpoint its final averaged weights."""
@@ -275,12 +275,12 @@ class LaunchedTrainings(Trainings, Listener):
         handover_s = min(left_s / 2, max(_HANDOVER_S, _HANDOVER_STEPS * step_s))
         self._records.write_metrics(self.ranks.waited_s)
         exchange.listener = Listener()
-        exchange.publish()
+        exchange.snapshots.publish()
         saved = True
         has_weights = exchange.check_weights()
         if not has_weights:
             exchange.abandon()
-        if exchange.leave(handover_s, stay=False):
+        if exchange.departure.leave(handover_s, stay=False):
             self._records.write_summary(self._records.summary(interrupted=True))
             saved = self.save(exchange)
             if saved and self.with_ddp is not None and self.newest.progress() is None:
@@ -289,7 +289,7 @@ class LaunchedTrainings(Trainings, Listener):
                     " of its own; the current weights are in %s",
                     self._files.checkpoint.path,
                 )
-        exchange.release(exchange.holds_consensus)
+        exchange.departure.release(exchange.holds_consensus)
         if has_weights and exchange.job.elastic and _host_ends_without_consensus(exchange.job.directory):
             saved = self.save(exchange)  # lets the run resume from this host if the other hosts are lost
         self.newest.close()
@@ -301,7 +301,7 @@ class LaunchedTrainings(Trainings, Listener):
         try:
             self._checkpoint.write(exchange, self.newest.number, self.newest.progress())
         except OSError as error:
-            _log.warning("the checkpoint of step %d could not be written: %s", exchange.job_step, error)
+            _log.warning("the checkpoint of step %d could not be written: %s", exchange.counter.job_step, error)
             return False
         return True
 

@@ -23,6 +23,7 @@ from gosgd.extras.run.ranks.tensor_records import decode, encode
 from gosgd.extras.run.recovery.model_state import ModelState
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError
+from gosgd.gossip.methods.gosgd import GoSGD
 
 _log = logging.getLogger("gosgd")
 
@@ -106,7 +107,7 @@ class ConsensusMeeting:
         """Consume pending gossip messages without changing the weights, so they cannot undo the script's edit."""
         self._local_weights = {}
         script_weights = self.state.copy()
-        exchange.receive()
+        _receive(exchange)
         self.state.write(script_weights)
 
     def forget_own_weights(self) -> None:
@@ -193,7 +194,7 @@ class ConsensusMeeting:
         self._awaited = position
         ranks.wait(all_have_arrived, self._handle_messages)
         if self._exchange is not None and ranks.own.has_weights:
-            self._exchange.receive()
+            _receive(self._exchange)
             self._exchange.check_weights()
         ranks.own.wants = position
         ranks.announce()
@@ -272,3 +273,11 @@ class ConsensusMeeting:
         earlier = None if has_mean else self.read(max(self._history.positions(), default=position))
         self.write(position, earlier or tensors, is_news)
         return has_mean
+
+
+def _receive(exchange: Exchange) -> None:
+    """Merge the weights that have arrived. Unlike GoSGD's `answer`, this sends nothing."""
+    if isinstance(exchange, GoSGD):
+        exchange.receive()
+    else:
+        exchange.answer()

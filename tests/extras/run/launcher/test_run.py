@@ -75,7 +75,7 @@ model = torch.nn.ParameterList([torch.zeros(1)])
 with gosgd.build("gosgd", model, rho=0) as exchange:
     exchange.start()
     for step in range(6):
-        exchange.publish_regularly(step < 2)
+        exchange.snapshots.publish_regularly(step < 2)
         model[0].data += exchange.me.rank
         exchange.step()
 """
@@ -182,7 +182,7 @@ def test_a_signal_saves_the_consensus_and_a_resumed_job_continues_from_it(job):
     stopped = json.loads((job / "runs/train/final/summary.json").read_text())
     assert stopped["interrupted"]
 
-    during = "Path(f'first-{RANK}').exists() or Path(f'first-{RANK}').write_text(str(exchange.job_step))"
+    during = "Path(f'first-{RANK}').exists() or Path(f'first-{RANK}').write_text(str(exchange.counter.job_step))"
     code, _, error = run(job, "--resume", "auto", during=during, epochs=stopped["steps"] // 50 + 2)
     assert code == 0, error
     assert min(int(path.read_text()) for path in job.glob("first-*")) >= stopped["steps"]

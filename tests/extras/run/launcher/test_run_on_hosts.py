@@ -112,7 +112,7 @@ optimizer = torch.optim.SGD(model.parameters(), 0.1)
 with gosgd.attach(model, optimizer, rho=0.5) as exchange:
     if Path("last").exists():
         exchange.start()
-        torch.save((model(torch.ones(1)).item(), exchange.job_step), "first.pt")
+        torch.save((model(torch.ones(1)).item(), exchange.counter.job_step), "first.pt")
     while not Path("last").exists():
         optimizer.zero_grad()
         (model(torch.ones(1)) - 3).square().sum().backward()

@@ -408,7 +408,7 @@ def test_resumed_workers_start_from_rank_0_weights():
         exchange.flat.vector.fill_(1.0 + job.rank)
         exchange.load_state_dict({"job_step": 40})
         start(exchange, 30 + 20 * job.rank)
-        assert (exchange.job_step, float(exchange.base.max())) == (40, 1.0)
+        assert (exchange.counter.job_step, float(exchange.base.max())) == (40, 1.0)
         return end(exchange)
 
     assert_one_model(run_workers(2, train))
@@ -493,7 +493,7 @@ def test_recording_a_replay_trace_is_rejected_as_unsupported(tmp_path):
     with pytest.raises(UserError, match="got trace=events with async_diloco, expected off"):
         gosgd.build("async_diloco", Weights(), trace="events")
     with gosgd.build("async_diloco", Weights()) as exchange, pytest.raises(UserError, match="cannot record a trace"):
-        exchange.record(tmp_path, updates=False)
+        exchange.tracer.begin(tmp_path, updates=False)
 
 
 @pytest.mark.slow
@@ -524,7 +524,7 @@ def test_elastic_hosts_agree_on_final_model_without_fetching_weight_snapshots(mo
         until(lambda: job.answer() or torch.allclose(late.base, first.base, atol=1e-5))
         with late.consensus_weights():
             assert torch.equal(late.flat.vector, late.base)
-        assert late.total_steps() == 10 + 20 + 15 + 15
+        assert late.counter.total_steps() == 10 + 20 + 15 + 15
         assert job.finish() == [True, False, True]
         for worker in (second, late):
             torch.testing.assert_close(worker.flat.vector, first.flat.vector)

@@ -9,7 +9,7 @@ class Listening(Worker):
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
         self.lines = []
-        self.exchange.report_to(self.lines.append)
+        self.exchange.show = self.lines.append
 
     def heard(self):
         return self.lines

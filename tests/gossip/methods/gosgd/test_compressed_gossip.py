@@ -264,7 +264,7 @@ def test_exact_blocks_count_towards_max_bandwidth(workers):
     sender, receiver = workers(*[MODULO | {"max_bandwidth": 1e-3}] * 2, model=tensors(1024))
     receiver.queue.status.set_range_request(0, RangeRequest.EXACT)
     train([sender, receiver], 3)
-    assert sender.count_sent_bytes() == 4096
+    assert sender.counter.sent_bytes() == 4096
     assert sender._byte_budget._left == pytest.approx(sender.transport.spec.message_bytes() - 4096, abs=1)
 
 
@@ -320,7 +320,7 @@ def test_buffers_are_exact(workers, compress):
     push(sender, receiver)
     receiver.algorithm.receive()
     assert torch.equal(receiver.flat.vector[buffers], expected)
-    assert sender.count_sent_bytes() == sender.transport.spec.message_bytes()
+    assert sender.counter.sent_bytes() == sender.transport.spec.message_bytes()
 
 
 def test_each_block_of_a_custom_compressor_has_checkpointed_state(workers, caplog):

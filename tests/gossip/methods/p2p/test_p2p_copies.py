@@ -37,7 +37,7 @@ class CountingWorker:
         torch.cuda.set_device(rank)
         self.model = torch.nn.ParameterList([torch.arange(float(SIZE), device="cuda")])
         self.exchange = gosgd.build(method, self.model, **options)
-        self.exchange.publish_regularly(False)
+        self.exchange.snapshots.publish_regularly(False)
         self.exchange.start()
         self.model[0].data += 2 * rank
 

@@ -2,54 +2,20 @@
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from typing import Protocol
 
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import State, WorkerId
+from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.membership.published_weights import PublishedWeights
-from gosgd.gossip.communication.membership.status import OwnStatus
-from gosgd.gossip.runtime.consensus.publishing import Publishing
+from gosgd.gossip.methods.collaborators.counter import StepCounter
+from gosgd.gossip.methods.collaborators.participant import Participant
 from gosgd.gossip.runtime.consensus.recent_consensus import PublicationSchedule, RecentConsensus
-from gosgd.gossip.runtime.health.weight_guard import WeightGuard
-from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.listener import Listener
-from gosgd.gossip.runtime.traits.base import MethodTraits
-from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.utils.errors import UserError
 
 
-class ConsensusSource(Protocol):
-    """The part of `Exchange` that `ConsensusReader` uses."""
-
-    traits: MethodTraits
-    job: Job
-    flat: FlatParameters
-    status: OwnStatus
-    view: JobView
-    publishing: Publishing
-    listener: Listener
-    steps: int
-    holds_consensus: bool
-
-    @property
-    def job_step(self) -> int: ...
-
-    @property
-    def me(self) -> WorkerId: ...
-
-    def start(self) -> bool: ...
-
-    def check_weights(self) -> bool: ...
-
-    def global_weights(self) -> Tensor | None: ...
-
-    def published(self, block: int = 0) -> list[PublishedWeights]: ...
-
-
-class ConsensusReader:
-    """Shares snapshots of a worker's weights, and temporarily loads all workers' average (consensus) into its model.
+class Snapshots:
+    """Shares snapshots of a worker's weights, and averages those of all workers into the consensus model.
 
     Attributes:
         schedule: decides when a snapshot is shared automatically.
@@ -58,9 +24,8 @@ class ConsensusReader:
         averaged: whether loading the consensus replaced the local weights, which is unnecessary if they are equal.
     """
 
-    def __init__(self, exchange: ConsensusSource, guard: WeightGuard) -> None:
-        self._exchange = exchange
-        self._guard = guard
+    def __init__(self, exchange: Participant, counter: StepCounter) -> None:
+        self._exchange, self._counter = exchange, counter
         job = exchange.job
         self._reads_published = exchange.traits.averages_published and (exchange.traits.pushes or job.hosts is None)
         self._recent = RecentConsensus(job, exchange.view, exchange.publishing)
@@ -73,21 +38,40 @@ class ConsensusReader:
     # ---- sharing weight snapshots
 
     def publish(self) -> None:
+        """Share the weights, so that another worker can average all models. This ends the default `schedule`."""
+        self.schedule.disable_unless_explicit()
+        self._publish_own()
+
+    def publish_error_estimate(self) -> None:
+        """Like `publish` on several hosts, if only the error of `consensus` is needed and not its weights."""
+        self.publish()
+
+    def publish_global_weights(self) -> list[int]:
+        """Like `publish`, if `options.evaluates_global_weights()`. Return the step of each block's last update."""
+        self.publish()
+        return []
+
+    def _publish_own(self) -> None:
         """Share a weight snapshot with the peers, if the model currently holds this worker's own, healthy weights."""
         exchange = self._exchange
-        if exchange.status.state != State.JOINING and not self.is_loaded and self._guard.check(exchange.steps):
-            exchange.publishing.publish(exchange.steps, exchange.job_step, self.masses)
+        if exchange.status.state != State.JOINING and not self.is_loaded and exchange.guard.check(exchange.steps):
+            exchange.publishing.publish(exchange.steps, self._counter.job_step, self.masses)
 
     def publish_without_recovery(self) -> None:
+        """Publish the weights if they are finite. Unlike `publish`, this is safe in the middle of a step."""
         exchange = self._exchange
         if exchange.status.state != State.JOINING and exchange.flat.nonfinite() is None:
-            exchange.publishing.publish(exchange.steps, exchange.job_step, self.masses)
+            exchange.publishing.publish(exchange.steps, self._counter.job_step, self.masses)
+
+    def publish_regularly(self, on: bool = True) -> None:
+        """Enable or disable the periodic snapshots that peers average, instead of the default of `schedule`."""
+        self.schedule.choose(on)
 
     def publish_if_due(self) -> None:
-        self.schedule.after_step(lambda: self._exchange.job_step, self._publish_on_schedule)
+        self.schedule.after_step(lambda: self._counter.job_step, self._publish_on_schedule)
 
     def _publish_on_schedule(self) -> None:
-        self.publish()
+        self._publish_own()
         self._exchange.publishing.plan_downloads()
 
     def all_published(self, job_step: int) -> bool:
@@ -99,7 +83,7 @@ class ConsensusReader:
         if budget is not None and budget.step is None:  # a custom training loop that waits wants all workers' weights
             budget.lift()
         if exchange.traits.pushes and exchange.job.hosts is not None:
-            exchange.published()  # called for its side effect: it starts fetching weights from other hosts
+            self.published()  # called for its side effect: it starts fetching weights from other hosts
         complete = exchange.view.all_published(job_step, exchange.me if exchange.publishing.skips_other_hosts else None)
         if complete:
             self.confirm(job_step)
@@ -109,7 +93,23 @@ class ConsensusReader:
         """Let the next average include weight snapshots as old as `job_step`, because the caller waited for them."""
         self._recent.confirm(job_step)
 
-    # ---- loading the averaged weights
+    # ---- reading the average
+
+    def published(self, block: int = 0) -> list[PublishedWeights]:
+        """Return slice number `block` of the latest weight snapshot of each worker that is alive or has finished."""
+        return self._exchange.publishing.published(block)
+
+    def consensus(self) -> Consensus | None:
+        """Return the averaged model and the workers' squared distance from it, or None without weight snapshots."""
+        return self._exchange.publishing.consensus(self.published, self._exchange.central())
+
+    def error_before_exchange(self) -> float | None:
+        """Return the workers' squared distance from their mean weights before averaging, or None if not measured."""
+        return None
+
+    def global_weights(self) -> Tensor | None:
+        """Return the flat weights that `weights` loads instead of the workers' mean, if any."""
+        return self._exchange.central()
 
     @contextlib.contextmanager
     def weights(self, has_left: bool) -> Iterator[list[int]]:
@@ -157,7 +157,7 @@ class ConsensusReader:
                 "consensus_weights() was called on a worker that has not received weights since it joined or diverged;"
                 " call it later, after more training steps"
             )
-        central = exchange.global_weights()
+        central = self.global_weights()
         if central is not None:
             return central.clone(), []
         if exchange.traits.servers:
@@ -169,8 +169,8 @@ class ConsensusReader:
         if not self._reads_published:
             raise UserError(
                 f"consensus_weights() is not available for {type(exchange).__name__} on several hosts; use the method"
-                " gosgd, or let all workers call publish() together, and then call consensus() on worker 0"
+                " gosgd, or let all workers call exchange.snapshots.publish(), and then snapshots.consensus() on rank 0"
             )
         self.schedule.request()
-        self.publish()
-        return self._recent.compute(exchange.job_step)
+        self._publish_own()
+        return self._recent.compute(self._counter.job_step)
