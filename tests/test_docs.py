@@ -54,6 +54,7 @@ NOT_HERE = {
     r"gosgd train .*--join": "needs a job that is running: tests/launch/jobs/test_join.py",
     r"gosgd (train|preview) finetune": "downloads a model: tests/trainers/models/test_pretrained.py",
     r"gosgd (sample|merge)": "needs a language model: tests/trainers/evaluation/test_final_language_model.py",
+    r"gosgd calibrate": "takes minutes: tests/launch/calibration/test_calibrate.py",
     r"gosgd compare": "trains a dozen runs: tests/launch/experiments/compare/test_compare_command.py",
     r"gosgd launch slurm \S+/best\.yaml": "needs a comparison: test_compare_command.py",
     r"gosgd chaos": "takes two runs: tests/launch/chaos/test_chaos.py",

@@ -3,12 +3,18 @@
 import torch
 
 from gosgd.gossip.communication.clock import Clock
+from gosgd.gossip.compression.ddp_options import PowerSGDOptions
 from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
 from gosgd.gossip.methods.custom_code import custom_class
+from gosgd.gossip.methods.fully_sync import FullySyncConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
 from gosgd.gossip.simulation.cluster import SimulatedCluster
+from gosgd.gossip.simulation.computation import ASYNC_DILOCO, ComputationTimes, Workload
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
@@ -35,6 +41,28 @@ def check_simulation(run: RunConfig) -> None:
             " write yours as an exchange.rule for exchange.method=matrix or p2p, or set simulate=null"
         )
     get_method_options(run).check_simulated_time()
+    ComputationTimes(run.simulate, workload_of(run, get_method_options(run)))
+
+
+def workload_of(run: RunConfig, exchange: MethodConfig) -> Workload:
+    """Return what a job with this exchange computes besides its local steps."""
+    workload = Workload(orthogonalizes_steps=run.train.orthogonalize)
+    if isinstance(exchange, AsyncDiLoCoConfig):
+        orthogonalizes = with_optimizer_of(run, exchange).orthogonalizes
+        return workload._replace(message_format=ASYNC_DILOCO, orthogonalizes_messages=orthogonalizes)
+    if isinstance(exchange, FullySyncConfig) and (hook := exchange.hook_options()):
+        if isinstance(hook, PowerSGDOptions):
+            return workload._replace(powersgd=hook)
+        return workload._replace(message_format=hook.name)
+    if isinstance(exchange, GoSGDConfig | OverlappingConfig) and (compression := exchange.message_compression()):
+        return workload._replace(message_format=compression.name, compression=compression)
+    return workload
+
+
+def with_optimizer_of(run: RunConfig, options: AsyncDiLoCoConfig) -> AsyncDiLoCoConfig:
+    """Return the options as the workers resolve them. They do not orthogonalize updates that are already orthogonal."""
+    is_orthogonal = run.train.orthogonalize or "muon" in getattr(run.optimizer, "name", "").lower()
+    return options.preferring_plain_rule() if is_orthogonal else options
 
 
 def check_one_host(run: RunConfig, option_name: str) -> None:
@@ -59,6 +87,7 @@ def create_clock(run: RunConfig, job: Job, device: torch.device, batch_size: int
     if run.simulate is None:
         return Clock()
     micro_batches, processes = run.train.grad_accum_steps, run.train.replicate
+    workload = workload_of(run, get_method_options(run))
     if get_method_traits(run).steps_together:
-        return SynchronousClock(run.simulate, job, run.seed, device, batch_size, micro_batches, processes)
-    return AsynchronousClock(run.simulate, job, run.seed, micro_batches, processes)
+        return SynchronousClock(run.simulate, job, run.seed, device, batch_size, micro_batches, processes, workload)
+    return AsynchronousClock(run.simulate, job, run.seed, micro_batches, processes, workload)

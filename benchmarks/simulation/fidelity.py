@@ -3,12 +3,13 @@
 Each real worker has a network namespace whose link is limited in both directions, and sleeps for its step times.
 """
 
+import contextlib
 import json
 import os
 import secrets
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -85,9 +86,9 @@ def job(exchange: Settings, workers: int, steps: int) -> Settings:
     }
 
 
-def on_hosts(settings: Settings, folder: Path, hosts: int, slowdown: int = 1, latency_ms: int = 0) -> RunData:
-    """Train in wall-clock time, with the workers divided among network namespaces."""
-    workers = settings["run"]["workers"]
+@contextlib.contextmanager
+def emulated_hosts(hosts: int, workers: int) -> Iterator[tuple[network_namespaces.Network, list[Callable[[], None]]]]:
+    """Yield a network, and for each rank a function that makes the calling process that worker, on its host."""
     with network_namespaces.network(hosts) as network, tempfile.TemporaryDirectory(dir=root()) as memory:
         common = {"MASTER_ADDR": network.addresses[0], "MASTER_PORT": "29500", "WORLD_SIZE": str(workers)}
         common |= {"GOSGD_SECRET": secrets.token_hex(32), "UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
@@ -99,10 +100,17 @@ def on_hosts(settings: Settings, folder: Path, hosts: int, slowdown: int = 1, la
 
         for host in range(hosts):
             Path(memory, str(host)).mkdir(0o700)
+        yield network, [partial(enter, rank) for rank in range(workers)]
+
+
+def on_hosts(settings: Settings, folder: Path, hosts: int, slowdown: int = 1, latency_ms: int = 0) -> RunData:
+    """Train in wall-clock time, with the workers divided among network namespaces."""
+    with emulated_hosts(hosts, settings["run"]["workers"]) as (network, workers):
+        for host in range(hosts):
             network.limit(host, MBITS_PER_S / slowdown, queue_ms=100 * slowdown, also_received=True)
             if latency_ms:
                 network.emulate(host, latency_ms / 1e3, 0, 0)
-        return train(settings, folder, [partial(enter, rank) for rank in range(workers)])
+        return train(settings, folder, workers)
 
 
 def measure(

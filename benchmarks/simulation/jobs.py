@@ -18,15 +18,21 @@ FORK = multiprocessing.get_context("fork")
 
 
 def train(settings: Settings, folder: Path, hosts: Sequence[Callable[[], None]] = (lambda: None,)) -> RunData:
-    """Run the command once for each of `hosts`, which prepare their processes, and read the run.
+    """Train with one command for each of `hosts`, and read the run."""
+    config = folder.with_suffix(".yaml")
+    config.write_text(json.dumps(settings))
+    run_on(hosts, ["train", str(config), f"run.dir={folder}", "run.tensorboard=false"], folder.with_suffix(".log"))
+    return read_all([folder])[0]
+
+
+def run_on(hosts: Sequence[Callable[[], None]], arguments: Sequence[str], log: Path) -> None:
+    """Run a gosgd command once for each of `hosts`, which prepare their processes.
 
     Raises:
         RuntimeError: a command has failed.
     """
     for module in ("torch._dynamo", "gosgd.launch.jobs.yaml_definition"):
         importlib.import_module(module)
-    config, log = folder.with_suffix(".yaml"), folder.with_suffix(".log")
-    config.write_text(json.dumps(settings))
 
     def run(prepare: Callable[[], None]) -> None:
         atexit._clear()  # a worker runs these functions, which would remove the benchmark's temporary folders
@@ -34,7 +40,7 @@ def train(settings: Settings, folder: Path, hosts: Sequence[Callable[[], None]] 
             for descriptor in (1, 2):
                 os.dup2(output.fileno(), descriptor)
         prepare()
-        sys.exit(main(["train", str(config), f"run.dir={folder}", "run.tensorboard=false"]))
+        sys.exit(main(arguments))
 
     processes = [FORK.Process(target=run, args=(prepare,)) for prepare in hosts]
     for process in processes:
@@ -48,5 +54,4 @@ def train(settings: Settings, folder: Path, hosts: Sequence[Callable[[], None]] 
         for process in processes:
             process.join()
     if any(process.exitcode for process in processes):
-        raise RuntimeError(f"gosgd train has failed:\n{log.read_text()[-3000:]}")
-    return read_all([folder])[0]
+        raise RuntimeError(f"gosgd {arguments[0]} has failed:\n{log.read_text()[-3000:]}")

@@ -25,6 +25,8 @@ class Clock:
     """One-way latency between simulated nodes."""
     model_bytes: float | None = None
     """Size of the model whose messages are simulated, if it is not the one that is trained."""
+    message_s = 0.0
+    """Simulated computation to write and to merge one message with all weights."""
 
     @cached_property
     def recorder(self) -> Recorder:
@@ -82,6 +84,12 @@ class Clock:
         Args:
             departure: the time at which a paced message may leave.
         """
+
+    def write_message(self, share: float) -> None:
+        """Hook that simulates the computation of a message with this share of the weights. A no-op in real time."""
+
+    def merge_message(self, share: float) -> None:
+        """Hook that simulates merging a message with this share of the weights. A no-op in real time."""
 
     def in_flight(self, message: Hashable) -> bool:
         """Return whether a message's simulated transfer is still in progress. Always False in real time."""

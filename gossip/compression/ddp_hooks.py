@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed import GradBucket
+from torch.distributed import GradBucket, ProcessGroup
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.futures import Future
@@ -25,7 +25,7 @@ _TINY = 1e-15
 
 
 @dataclasses.dataclass
-class _Bucket:
+class Bucket:
     """What the hooks use of `GradBucket`, which Python cannot construct."""
 
     values: Tensor
@@ -47,6 +47,16 @@ class _Bucket:
         return False  # `_ModuleHook` counts the iterations
 
 
+def powersgd_state(group: ProcessGroup, options: HookOptions) -> PowerSGDState:
+    # In bfloat16, the hook orthogonalizes column by column in Python. Batches run that loop once for each shape.
+    state = PowerSGDState(group, min_compression_rate=MIN_COMPRESSION_RATE, batch_tensors_with_same_shape=True)
+    if isinstance(options, PowerSGDOptions):
+        state.matrix_approximation_rank = options.rank
+        state.start_powerSGD_iter = options.start_step
+        state.orthogonalization_epsilon = _TINY**2  # a zero gradient would give 0 / 0
+    return state
+
+
 class _ModuleHook:
     """The hook of one DDP wrapper.
 
@@ -62,14 +72,7 @@ class _ModuleHook:
         self.layout: list[list[int]] = []  # the parameters of each final bucket; empty until these are known
         self._seen: list[list[int]] = []
         self._deferred: dict[int, Tensor] = {}
-        # In bfloat16, the hook orthogonalizes column by column in Python. Batches run that loop once for each shape.
-        self.state = PowerSGDState(
-            self.group, min_compression_rate=MIN_COMPRESSION_RATE, batch_tensors_with_same_shape=True
-        )
-        if isinstance(self._options, PowerSGDOptions):
-            self.state.matrix_approximation_rank = self._options.rank
-            self.state.start_powerSGD_iter = self._options.start_step
-            self.state.orthogonalization_epsilon = _TINY**2  # a zero gradient would give 0 / 0
+        self.state = powersgd_state(self.group, self._options)
 
     def reduce(self, _: None, bucket: GradBucket) -> Future[Tensor]:
         position, values = bucket.index(), bucket.buffer()
@@ -104,12 +107,12 @@ class _ModuleHook:
         self._owner.buckets.append(ReducedBucket(parameters, self.passes))
         if not isinstance(self._options, PowerSGDOptions):
             hook = bf16_compress_hook if self._options.name == "bfloat16" else fp16_compress_hook
-            return hook(self.group, _Bucket(values, parameters, position))  # type: ignore[arg-type]
+            return hook(self.group, Bucket(values, parameters, position))  # type: ignore[arg-type]
         with self._owner.waiting():
-            bucket = _Bucket(values.to(self._options.wire_dtype(values)), parameters, position)
+            bucket = Bucket(values.to(self._options.wire_dtype(values)), parameters, position)
             return _completed(values.copy_(self._run_powersgd(bucket)))
 
-    def _run_powersgd(self, bucket: _Bucket) -> Tensor:
+    def _run_powersgd(self, bucket: Bucket) -> Tensor:
         state, position, device = self.state, bucket.position, bucket.values.device
         state.iter = self.passes
         # To draw the first Q, the hook gives every GPU the same seed, so all workers would get the same dropout masks.

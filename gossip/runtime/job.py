@@ -276,19 +276,13 @@ def _key_prefix(shard: Shard | None) -> str:
 
 def _rendezvous(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirectory, Hosts]:
     """Discover the job's hosts through torchrun's store, and create a shared-memory directory on each host."""
-    if "MASTER_ADDR" not in os.environ or "MASTER_PORT" not in os.environ:
-        raise UserError(
-            f"got WORLD_SIZE={workers} without MASTER_ADDR and MASTER_PORT, expected the environment that torchrun"
-            " sets; start the program with torchrun --nproc-per-node=N"
-        )
-    if _env_int("LOCAL_WORLD_SIZE", 0) == workers and not _torchrun_hosts_store():
-        os.environ["MASTER_ADDR"] = LOOPBACK  # all workers are here; a later `init_process_group` shares our store
+    locate_store(workers)
     signing_key = job_key()
     # torchrun's store is up before any worker starts. Otherwise rank 0 hosts the store and may start much later.
     timeout_s = RENDEZVOUS_TIMEOUT_S if _torchrun_hosts_store() else dist.constants.default_pg_timeout.total_seconds()
     with _warn_if_rendezvous_slow(rank, workers):
         try:
-            store = _call_store(rank, timeout_s, partial(_open_store, rank, workers))
+            store = _call_store(rank, timeout_s, partial(open_store, rank, workers))
         except TimeoutError:
             raise
         except (dist.DistError, OSError) as error:
@@ -318,12 +312,29 @@ def _leave_rendezvous(store: Store, rank: int, workers: int) -> None:
             store.wait(keys, timedelta(seconds=_SLOW_RENDEZVOUS_S))
 
 
-def _open_store(rank: int, workers: int) -> Store:
-    """Connect to the store at MASTER_ADDR. Without torchrun, rank 0 serves it, at that address only."""
+def locate_store(workers: int) -> str:
+    """Check MASTER_ADDR and MASTER_PORT, and return the address that `open_store` will use."""
+    if "MASTER_ADDR" not in os.environ or "MASTER_PORT" not in os.environ:
+        raise UserError(
+            f"got WORLD_SIZE={workers} without MASTER_ADDR and MASTER_PORT, expected the environment that torchrun"
+            " sets; start the program with torchrun --nproc-per-node=N"
+        )
+    if _env_int("LOCAL_WORLD_SIZE", 0) == workers and not _torchrun_hosts_store():
+        os.environ["MASTER_ADDR"] = LOOPBACK  # all workers are here; a later `init_process_group` shares our store
+    return _master_address()
+
+
+def open_store(rank: int, workers: int, waits: bool = True) -> Store:
+    """Connect to the store at MASTER_ADDR. Without torchrun, rank 0 serves it, at that address only.
+
+    Args:
+        waits: whether a rank 0 that serves the store waits for all workers to connect.
+    """
     host, port = os.environ["MASTER_ADDR"], _env_int("MASTER_PORT", 0)
     if not 0 < port < 1 << 16:
         raise UserError(f"got MASTER_PORT={port} in the environment, expected a port from 1 to 65535")
     options: dict[str, Any] = {"world_size": workers, "timeout": dist.constants.default_pg_timeout}
+    options["wait_for_workers"] = waits
     if _torchrun_hosts_store():
         return TCPStore(host, port, **options)
     deadline = time.monotonic() + _NAME_TIMEOUT_S

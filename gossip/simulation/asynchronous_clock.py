@@ -13,6 +13,7 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.recorder import SERVER
 from gosgd.gossip.communication.transports.base import MAX_EAGER_BYTES
 from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.simulation.computation import Workload
 from gosgd.gossip.simulation.event_queue import EventQueue
 from gosgd.gossip.simulation.network import Message
 from gosgd.gossip.simulation.options import SimulateConfig
@@ -28,14 +29,22 @@ class AsynchronousClock(SimulatedClock):
     """A simulated clock that runs workers one at a time in order of simulated time. Only gradients run in parallel."""
 
     def __init__(
-        self, options: SimulateConfig, job: Job, seed: int, micro_batches: int = 1, processes: int = 1
+        self,
+        options: SimulateConfig,
+        job: Job,
+        seed: int,
+        micro_batches: int = 1,
+        processes: int = 1,
+        workload: Workload | None = None,
     ) -> None:
-        super().__init__(options, job, seed, micro_batches, processes)
+        super().__init__(options, job, seed, micro_batches, processes, workload)
         self._server_rank = self._cluster.server
         self._broadcast_bytes = 0  # bytes of new weights to broadcast to this worker's DDP ranks before the next step
         self._scheduler: TurnScheduler | None = None
         self._queue: EventQueue | None = None  # shared simulation state; None unless it is this worker's turn to run
         self._now = 0.0
+        # Messages delay the next step. To pass the turn at once would let peers act in the middle of a push or a merge.
+        self._message_work_s = 0.0
         self._polling_seconds = 0.0
         self._transfers: dict[Hashable, tuple[float, float]] = {}  # start and arrival of sent and received messages
         self._sent: dict[Hashable, tuple[int | str, int]] = {}  # receiver and size of the messages in flight
@@ -58,10 +67,10 @@ class AsynchronousClock(SimulatedClock):
         self._acquire_turn()
 
     def now(self) -> float:
-        return self._now
+        return self._now + self._message_work_s
 
     def times(self) -> list[float]:
-        return [self._now]
+        return [self.now()]
 
     def _acquire_turn(self) -> EventQueue:
         """Block until this worker's event is next in simulated time. Return the event queue, for exclusive use."""
@@ -96,6 +105,7 @@ class AsynchronousClock(SimulatedClock):
 
     def begin_step(self, step: int) -> None:
         self._step = step
+        self._now, self._message_work_s = self.now(), 0.0
         start = self._now + self._cluster.broadcast_seconds(self._broadcast_bytes)
         self._broadcast_bytes = 0
         end = start + self._step_seconds(self._job.rank, step)
@@ -147,9 +157,19 @@ class AsynchronousClock(SimulatedClock):
                 header_bytes += 0 if departure is None else CONTROL_BYTES
                 if departure is None or nbytes > MAX_EAGER_BYTES:
                     request_s = 2 * latency_s  # the announcement, and then the receiver's read request
+            if self._message_work_s:  # it cannot leave before it is written
+                request_s += max(0.0, self.now() - (departure or self._now))
             self._delays[message] = request_s, latency_s
             start = (departure or self._now) + request_s
             self._queue.network.send([Message(message, self._job.rank, receiver, nbytes + header_bytes, start)])
+
+    def write_message(self, share: float) -> None:
+        if self._is_training:
+            self._message_work_s += share * self.computation.write_s
+
+    def merge_message(self, share: float) -> None:
+        if self._is_training:
+            self._message_work_s += share * self.computation.merge_s
 
     def in_flight(self, message: Hashable) -> bool:
         return self._queue is not None and message in self._queue.network.in_flight
@@ -171,10 +191,12 @@ class AsynchronousClock(SimulatedClock):
 
     def send_to_server(self, nbytes: int) -> None:
         self._wait_for_message(self._job.rank, self._server_rank, nbytes)
+        self.write_message(self._share_of(nbytes))
 
     def receive_from_server(self, nbytes: int) -> None:
         self._broadcast_bytes += self.simulated_bytes(nbytes)
         self._wait_for_message(self._server_rank, self._job.rank, nbytes)
+        self.merge_message(self._share_of(nbytes))
 
     def _wait_for_message(self, sender: int, receiver: int, nbytes: int) -> None:
         if self._is_training and (nbytes or self._cluster.latency_s):

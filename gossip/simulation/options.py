@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Annotated, Any, Self
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import BeforeValidator, Field, field_validator, model_validator
 from torch import Tensor
 
 from gosgd.configs.schema_base import Config
@@ -24,12 +24,24 @@ _BANDWIDTH_UNITS = {
 _BANDWIDTH_UNITS |= {unit.lower(): rate for unit, rate in _BANDWIDTH_UNITS.items() if unit.endswith(_BIT_RATE_UNITS)}
 _SIZE_UNITS = {prefix + "B": factor for prefix, factor in _UNIT_PREFIXES.items()}
 _SHAPE_PATTERN = re.compile(r"[1-9][0-9]{0,11}x[1-9][0-9]{0,11}")
+POWERSGD_KEY_PATTERN = re.compile(r"rank(?P<rank>[1-9][0-9]{0,5})(_(?P<dtype>bfloat16))?")
+COMPUTATION_KEYS = ("write_time", "merge_time", "powersgd_time", "orthogonalize_time")
 PositiveFloat = Annotated[float, Field(gt=0)]
 
 
 def parse_bandwidth(bandwidth: str | None) -> float:
     """Convert a bandwidth to bytes per second. None, which means unlimited, and invalid text give infinity."""
     return parse_quantity(bandwidth, _BANDWIDTH_UNITS) or math.inf
+
+
+def parse_size(size: str | None) -> float:
+    """Convert a size to bytes. None and invalid text give 0."""
+    return parse_quantity(size, _SIZE_UNITS) or 0.0
+
+
+def format_bandwidth(bytes_per_s: float, digits: int = 15) -> str:
+    megabits = float(f"{bytes_per_s * 8 / 1e6:.{digits}g}")
+    return f"{megabits / 1e3:.15g}Gbit/s" if megabits >= 1e3 else f"{megabits:.15g}Mbit/s"
 
 
 def count_shapes(parameters: Iterable[Tensor]) -> dict[str, int]:
@@ -48,6 +60,23 @@ def _parse_step_time(value: Any) -> float:
     return seconds
 
 
+def _parse_computation_time(value: Any) -> float:
+    seconds = parse_seconds(value) if isinstance(value, str) else value
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < math.inf:
+        raise UserError(f"got {describe(value)}, expected 0 or more seconds, such as 0.002 or 2ms")
+    return float(seconds)
+
+
+def _parse_named_times(value: Any) -> float | dict[str, float]:
+    if isinstance(value, dict):
+        return {name: _parse_computation_time(time) for name, time in value.items()}
+    return _parse_computation_time(value)
+
+
+ComputationTime = Annotated[float, BeforeValidator(_parse_computation_time)]
+NamedTimes = Annotated[float | dict[str, float], BeforeValidator(_parse_named_times)]
+
+
 class SimulateConfig(Config):
     """The simulated cluster that determines the reported times. All workers actually run on one host.
 
@@ -55,6 +84,8 @@ class SimulateConfig(Config):
         step_time: computation time of one local step: seconds or a duration such as `100ms`, a list with one per
             worker, or a function `package.module:name` of `(rank, step)`.
         jitter: sigma of a log-normal factor with mean 1 on the time of each step, drawn from the seed.
+        backward_fraction: the part of a step during which gradients become ready, so that DDP can overlap their
+            all-reduce; null for two thirds.
         bandwidth: bandwidth of a node's full-duplex link, such as `1Gbit/s` or `125MB/s`, or a list with one per node;
             null for unlimited.
         latency: one-way latency of a message between nodes, such as `5ms`, or a number of seconds.
@@ -69,10 +100,17 @@ class SimulateConfig(Config):
         model_shapes: how many trained tensors of each shape the model of `model_size` has, such as
             `{768x3072: 12, 768x1: 24}`. A shape is the first dimension and the product of the others. They determine
             PowerSGD's bytes.
+        write_time: computation time to write one message with all weights or gradients: seconds, a duration, or one
+            for each compressor, such as `{none: 1ms, modulo: 3ms}`.
+        merge_time: computation time to merge one such message, in the same forms.
+        powersgd_time: computation time of PowerSGD in a step, or one for some ranks, such as
+            `{rank1: 4ms, rank16: 9ms, rank16_bfloat16: 7ms}`.
+        orthogonalize_time: computation time that `train.orthogonalize` adds to a step.
     """
 
     step_time: PositiveFloat | list[PositiveFloat] | str
     jitter: float = Field(default=0.0, ge=0, le=5)
+    backward_fraction: Annotated[float, Field(ge=0, le=1)] | None = None
     bandwidth: str | list[str | None] | None = None
     latency: Annotated[float, Field(ge=0)] | str = 0.0
     workers_per_node: int = Field(default=1, ge=1)
@@ -81,6 +119,10 @@ class SimulateConfig(Config):
     intra_node_bandwidth: str | None = None
     model_size: str | None = None
     model_shapes: dict[str, Annotated[int, Field(ge=1, le=10**9)]] | None = None
+    write_time: NamedTimes = 0.0
+    merge_time: NamedTimes = 0.0
+    powersgd_time: NamedTimes = 0.0
+    orthogonalize_time: ComputationTime = 0.0
 
     @model_validator(mode="after")
     def _check_timed_model(self) -> Self:
@@ -95,6 +137,14 @@ class SimulateConfig(Config):
             if not _SHAPE_PATTERN.fullmatch(shape):
                 raise UserError(f"got {describe(shape or shapes)}, expected a shape such as 768x3072, with its count")
         return shapes
+
+    @field_validator("powersgd_time")
+    @classmethod
+    def _check_powersgd_keys(cls, times: float | dict[str, float]) -> float | dict[str, float]:
+        for key in times if isinstance(times, dict) else ():
+            if not POWERSGD_KEY_PATTERN.fullmatch(key):
+                raise UserError(f"got the key {describe(key)}, expected one such as rank4 or rank4_bfloat16")
+        return times
 
     @field_validator("step_time", mode="before")
     @classmethod
@@ -118,7 +168,7 @@ class SimulateConfig(Config):
     @classmethod
     def _check_model_size(cls, value: Any) -> Any:
         # "7B" usually means seven billion parameters, so it must not be read as seven bytes.
-        if value is not None and (parse_quantity(value, _SIZE_UNITS) or 0) < 1000:
+        if value is not None and parse_size(value) < 1000:
             raise UserError(
                 f"got {describe(value)}, expected a size of at least 1kB with its unit, such as 100MB; one billion"
                 " float32 parameters are 4GB"

@@ -5,6 +5,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 
+import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.clock import Clock
@@ -13,6 +14,7 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.cluster import SimulatedCluster
+from gosgd.gossip.simulation.computation import ComputationTimes, Workload
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.gossip.weights.bucket_assignment import assign_buckets, ideal_bucket_runs
@@ -29,6 +31,7 @@ class SimulatedClock(Clock, ABC):
     Args:
         micro_batches: gradient accumulation steps. Only the last micro-batch overlaps with the gradient all-reduce.
         processes: number of DDP processes per worker.
+        workload: selects the times of messages, PowerSGD and orthogonalization.
 
     Attributes:
         first_missed_steps: for each failed or unresponsive rank, the first step simulated without it.
@@ -37,18 +40,27 @@ class SimulatedClock(Clock, ABC):
     simulated = True
 
     def __init__(
-        self, options: SimulateConfig, job: Job, seed: int, micro_batches: int = 1, processes: int = 1
+        self,
+        options: SimulateConfig,
+        job: Job,
+        seed: int,
+        micro_batches: int = 1,
+        processes: int = 1,
+        workload: Workload | None = None,
     ) -> None:
         self._job = job
+        self.computation = ComputationTimes(options, workload or Workload())
+        self.message_s = self.computation.message_s
         self._cluster = SimulatedCluster(options, job.workers, processes)
         self._step_times = StepTimes(options, job.workers, seed, self._cluster.processes)
-        self._overlap_fraction = _BACKWARD_FRACTION / micro_batches
+        self._backward_fraction = _BACKWARD_FRACTION if options.backward_fraction is None else options.backward_fraction
+        self._overlap_fraction = self._backward_fraction / micro_batches
         self.model_bytes = options.model_bytes
         self.has_links = options.has_links(job.workers)
         self.latency_s = options.latency_s
         self._model_size_scale = 1.0
         self._model_shapes = options.shape_counts
-        self._vector_bytes = self._gradient_elements = 0
+        self._vector_bytes = self._message_bytes = self._gradient_elements = 0
         self._has_intra_worker_ddp = False
         # For each backward pass and DDP bucket within a worker: (all-reduce seconds, fraction of the pass still left).
         self._intra_worker_buckets: list[list[tuple[float, float]]] = []
@@ -59,6 +71,8 @@ class SimulatedClock(Clock, ABC):
     def set_model(self, parameters: Sequence[Tensor], vector_bytes: int, averages_gradients: bool) -> None:
         """Set the model size; call this before `start`. `averages_gradients` is true if DDP spans all workers."""
         self._vector_bytes = vector_bytes
+        dtype = max((parameter.dtype for parameter in parameters), key=lambda one: one.itemsize, default=torch.float32)
+        self._message_bytes = self.computation.message_bytes(vector_bytes, dtype)
         self._gradient_elements = sum(parameter.numel() for parameter in parameters)
         self._model_size_scale = (self.model_bytes or vector_bytes) / vector_bytes
         self._has_intra_worker_ddp = self._cluster.processes > 1 and not averages_gradients
@@ -66,7 +80,7 @@ class SimulatedClock(Clock, ABC):
 
     def set_backward_passes(self, passes: Sequence[Sequence[Tensor]]) -> None:
         """Divide a step into equally long backward passes, each with the parameters that DDP all-reduces in it."""
-        self._overlap_fraction = _BACKWARD_FRACTION / max(1, len(passes))
+        self._overlap_fraction = self._backward_fraction / max(1, len(passes))
         self._plan_intra_worker_buckets(passes)
 
     def _plan_intra_worker_buckets(self, passes: Sequence[Sequence[Tensor]]) -> None:
@@ -95,6 +109,10 @@ class SimulatedClock(Clock, ABC):
 
     def simulated_bytes(self, nbytes: int) -> int:
         return round(nbytes * self._model_size_scale)
+
+    def _share_of(self, nbytes: int) -> float:
+        """Return the share of the trained model in these uncompressed bytes. It is 0 until the model is set."""
+        return nbytes / self._vector_bytes if self._vector_bytes else 0.0
 
     def powersgd_bytes(self, hook: PowerSGDOptions, bucket: ReducedBucket) -> list[int]:
         """Return the bytes of each of a bucket's all-reduces in the timed model."""
@@ -127,7 +145,7 @@ class SimulatedClock(Clock, ABC):
         return [(size, count, 1 - (offset + size) / total) for (size, count), offset in zip(runs, offsets, strict=True)]
 
     def _step_seconds(self, rank: int, step: int) -> float:
-        """Return the time of a worker's local step, including the gradient all-reduce among its processes."""
+        """Return the time of a worker's local step, with orthogonalization and the all-reduce among its processes."""
         seconds = compute_s = self._step_times.of(rank, step)
         for buckets in self._intra_worker_buckets:
             all_reduce_end = 0.0
@@ -135,4 +153,4 @@ class SimulatedClock(Clock, ABC):
                 ready_time = compute_s * (1 - self._overlap_fraction * backward_left)
                 all_reduce_end = max(all_reduce_end, ready_time) + all_reduce_s
             seconds = seconds - compute_s + max(compute_s, all_reduce_end)
-        return seconds
+        return seconds + self.computation.orthogonalize_s

@@ -12,6 +12,7 @@ from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
 from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.simulation.computation import Workload
 from gosgd.gossip.simulation.link_reservations import LinkReservations
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
@@ -33,11 +34,13 @@ class SynchronousClock(SimulatedClock):
         batch_size: int,
         micro_batches: int,
         processes: int = 1,
+        workload: Workload | None = None,
     ) -> None:
-        super().__init__(options, job, seed, micro_batches, processes)
+        super().__init__(options, job, seed, micro_batches, processes, workload)
         self._device = device
         self._samples_per_step = batch_size * micro_batches
         self._in_background = False
+        self._background_work_s = np.zeros(job.workers)
         self._worker_times = np.zeros(job.workers)
         self._step_durations = np.zeros(job.workers)  # each worker's compute time in the current step
         self._step_start_time = 0.0
@@ -74,30 +77,49 @@ class SynchronousClock(SimulatedClock):
     def _all_step_seconds(self, step: int) -> np.ndarray:
         if self._intra_worker_buckets:
             return np.array([self._step_seconds(rank, step) for rank in range(self._job.workers)])
-        return self._step_times.for_all_ranks(step)
+        return self._step_times.for_all_ranks(step) + self.computation.orthogonalize_s
+
+    def _work(self, seconds: float | np.ndarray) -> None:
+        """Let the workers compute. The work of a background exchange delays both that exchange and the training."""
+        self._worker_times += seconds
+        self._background_work_s += seconds
 
     def all_reduce(self, nbytes: int) -> None:
-        self._all_reduce_weights(self.simulated_bytes(nbytes))
+        self._all_reduce_weights(self.simulated_bytes(nbytes), self._share_of(nbytes))
 
-    def _all_reduce_weights(self, nbytes: int) -> None:
+    def _all_reduce_weights(self, nbytes: int, share: float) -> None:
         if self._is_training and nbytes:
+            share *= len(self._active_ranks) > 1
+            self._work(share * self.computation.write_s)
             start = max(self._worker_times.max(), self._last_transfer_end)
             end = self._simulate_all_reduce(start, nbytes, all_processes=False)
             self._worker_times[:] = self._last_transfer_end = self._last_all_reduce_end = end
+            self._work(share * self.computation.merge_s)
             self._add_ddp_broadcast_time(nbytes)
 
     def all_reduce_gradients(self, parameters: Iterable[Tensor], share: float = 1.0) -> None:
-        end = 0.0
+        end, parameters = 0.0, list(parameters)
+        pass_durations = np.maximum(0.0, self._step_durations - self.computation.orthogonalize_s)
         for nbytes, count, backward_left in self._gradient_buckets(parameters):
-            ready_times = self._worker_times - self._overlap_fraction * self._step_durations * backward_left
+            ready_times = self._worker_times - self._overlap_fraction * pass_durations * backward_left
             start = max(end, ready_times.max())
             end = self._simulate_all_reduce(start, round(share * nbytes), all_processes=True, count=count)
         self._worker_times[:] = end
+        self._work_on_gradients(parameters, self.message_s)
 
     def all_reduce_powersgd(self, hook: PowerSGDOptions, buckets: Iterable[ReducedBucket], buffers: Tensor) -> None:
-        for nbytes in (size for bucket in buckets for size in self.powersgd_bytes(hook, bucket)):
-            self._worker_times[:] = self._simulate_all_reduce(self._worker_times.max(), nbytes, all_processes=True)
-        self._all_reduce_weights(self.powersgd_buffer_bytes(buffers))
+        for bucket in buckets:
+            for nbytes in self.powersgd_bytes(hook, bucket):
+                self._worker_times[:] = self._simulate_all_reduce(self._worker_times.max(), nbytes, all_processes=True)
+            powersgd_s = self.computation.powersgd_s if bucket.step >= hook.start_step else 0.0
+            self._work_on_gradients(bucket.parameters, self.message_s + powersgd_s)
+        self._all_reduce_weights(self.powersgd_buffer_bytes(buffers), self._share_of(buffers.nbytes))
+
+    def _work_on_gradients(self, parameters: Sequence[Tensor], whole_model_s: float) -> None:
+        """One GPU alone has no DDP, and so neither buckets nor hooks."""
+        if whole_model_s and len(self._active_ranks) * self._cluster.processes > 1:
+            trained = sum(parameter.numel() for parameter in parameters if parameter.requires_grad)
+            self._work(whole_model_s * trained / self._gradient_elements)
 
     def _simulate_all_reduce(self, start: float, nbytes: int, all_processes: bool, count: int = 1) -> float:
         end = start + count * self._cluster.all_reduce_seconds(nbytes, self._active_ranks, all_processes)
@@ -121,6 +143,8 @@ class SynchronousClock(SimulatedClock):
     ) -> None:
         if not self._is_training or not len(senders):
             return
+        share = nbytes / self._message_bytes if self.message_s else 0.0
+        self._work(share * self.computation.write_s * np.bincount(senders, minlength=self._job.workers))
         # Computing the arrival times takes long with many workers, so rank 0 does it and broadcasts the result.
         if self._job.rank == 0:
             ready_times = np.maximum(self._worker_times, self._last_all_reduce_end).tolist()
@@ -133,6 +157,7 @@ class SynchronousClock(SimulatedClock):
         self._last_transfer_end = max(self._last_transfer_end, time_spans.max())
         for ranks in (senders, receivers):
             np.maximum.at(self._worker_times, ranks, time_spans[:, 1])
+        self._work(share * self.computation.merge_s * np.bincount(receivers, minlength=self._job.workers))
         for index in np.flatnonzero(np.equal(senders, self._job.rank)).tolist():
             self.recorder.simulate_message(receivers[index], self.simulated_bytes(nbytes), *time_spans[index])
         self._add_ddp_broadcast_time(self.simulated_bytes(nbytes))
@@ -145,9 +170,10 @@ class SynchronousClock(SimulatedClock):
     def in_background(self, report: Callable[[], None]) -> list[float]:
         start_times = self._worker_times.copy()
         self._in_background = True
+        self._background_work_s[:] = 0.0
         report()
         self._in_background = False
-        end_times, self._worker_times = self.times(), start_times
+        end_times, self._worker_times = self.times(), start_times + self._background_work_s
         return end_times
 
     def wait_for_background(self, ends: Sequence[float], nbytes: int | None = None) -> None:

@@ -66,8 +66,8 @@ def run(args: Namespace) -> int:
     from gosgd.launch.supervisor.fork_server import ForkServer
 
     with ForkServer() as fork_server:  # before any code of the user is imported
-        job, has_step_time, _ = cluster_options.load_job(args)
-        simulate, workers = cluster_options.simulate_section(args, job.config), job.config.run.workers
+        job, has_step_time, _, simulate, _, _ = cluster_options.load_job(args)
+        workers = job.config.run.workers
         if simulate is None or not has_step_time:
             raise UserError(
                 "got no step time, expected a description of the cluster; add --hosts 8 --bandwidth 1Gbit/s"

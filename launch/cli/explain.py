@@ -1,6 +1,7 @@
 """`gosgd explain`: recommend a method for a cluster, and show a job's step time, traffic and mixing matrix.
 
 examples:
+  gosgd explain job.yaml --cluster cluster.yaml
   gosgd explain gpt2 --workers 4 --hosts 4 --bandwidth 200Mbit/s --step-time 1s
   gosgd explain --model-size 4GB --hosts 8 --bandwidth 1Gbit/s --step-time 2s
   gosgd explain job.yaml exchange.rho=0.02 --workers 64
@@ -44,7 +45,7 @@ def run(args: Namespace) -> int:
 
     if args.plot is not None:
         check_plot_file(args.plot)
-    loaded, has_step_time, has_exchange = cluster_options.load_job(args)
+    loaded, has_step_time, has_exchange, simulate, sources, cluster_file = cluster_options.load_job(args)
     job = loaded.config
     method, exchange = exchange_options(loaded)
     exchange = exchange.with_seed(job.seed)
@@ -54,17 +55,18 @@ def run(args: Namespace) -> int:
         print_message(f"warning: {warning}")
     planned_model = functools.cache(lambda: plan_model(job))
     results: dict[str, Any] = {"workers": job.run.workers, "warnings": warnings, "cluster": None, "link": None}
-    simulate = cluster_options.simulate_section(args, job)
     if not has_exchange and not (args.bandwidth or (simulate and simulate.bandwidth)):
         raise UserError(
             "got no exchange and no bandwidth, expected one of them; for a recommendation, add --hosts 8 --bandwidth"
             " 1Gbit/s --step-time 1s"
         )
-    if simulate:
+    if simulate and sources:
         size_suffices = simulate.model_bytes and (args.config is None or names_files(job))
         model = PlannedModel() if size_suffices else planned_model()
         if args.bandwidth and not simulate.model_bytes and model.flat is None:
             raise UserError(f"--bandwidth needs the size of the weights; set --model-size, or fix this: {model.error}")
+        if cluster_file is not None and model.flat is not None:
+            cluster_file.check_model(model.flat.vector.nbytes)
         with locate_errors(loaded, "simulate"):
             results |= predict(
                 job,
@@ -80,6 +82,8 @@ def run(args: Namespace) -> int:
             results["cluster"]["notes"].append(
                 f"a step is assumed to compute for {cluster_options.DEFAULT_STEP_TIME_S:g} s; set --step-time"
             )
+        if results["cluster"]["ddp"]["step_s"] is not None:
+            results["cluster"] |= {"measured": sources.measured, "assumed": sources.assumed, "sources": sources.text}
         if not args.json:
             print(format_prediction(results), end="\n\n" if has_exchange else "\n", flush=True)
     if has_exchange:

@@ -3,6 +3,7 @@
 examples:
   gosgd launch slurm job.yaml --nodes 4 --gpus-per-node 8 --time 12:00:00
   gosgd launch slurm runs/compared/best.yaml --time 12:00:00
+  gosgd launch slurm job.yaml --calibrate cluster.yaml --nodes 4 --gpus-per-node 8
   gosgd launch slurm train.py --nodes 4 --gpus-per-node 8 -- --epochs 3
   gosgd launch kubernetes job.yaml --nodes 4 --gpus-per-node 8 --image registry.example/team/train:1 \\
       --storage-claim training
@@ -56,6 +57,9 @@ def add_arguments(parser: ArgumentParser) -> None:
         )
         subparser.add_argument(
             "--elastic", action="store_true", help=f"let {node_term}s join and leave the running job"
+        )
+        subparser.add_argument(
+            "--calibrate", metavar="FILE", help="instead of training, run gosgd calibrate, which writes this file"
         )
         add_options(subparser)
         _add_script_arguments(subparser)

@@ -9,6 +9,7 @@ from gosgd import __version__
 from gosgd.launch.argument_parser import Parser, WideHelpFormatter
 from gosgd.launch.cli import (
     analyze,
+    calibrate,
     chaos,
     compare,
     completion,
@@ -34,7 +35,7 @@ from gosgd.launch.cli import (
 
 COMMANDS = {
     "training": (train, recipes, validate, preview),
-    "comparing methods": (compare, consensus, explain, sweep, report, replay),
+    "comparing methods": (calibrate, compare, consensus, explain, sweep, report, replay),
     "using a trained model": (evaluate, predict, analyze),
     "clusters and fault tolerance": (launch, status, serve, chaos),
     "extras for DDP scripts and language models": (run, sample, merge),

@@ -2,10 +2,14 @@
 
 from argparse import Namespace
 from dataclasses import replace
+from pathlib import Path
 
 from gosgd.extras.run.config import Script
 from gosgd.extras.run.launcher.script_job import check_script_job
 from gosgd.extras.run.launcher.script_plan import OPTIONS, script_choices
+from gosgd.launch.calibration.job import check_output, read_job
+from gosgd.launch.cluster.calibration_job import CalibrationJob
+from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.elastic import check_elastic_support
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.yaml_job import YamlJob, load_yaml_job
@@ -22,7 +26,8 @@ _LOADER_IMAGES_PER_SECOND = 100
 
 def job_from_args(given: Namespace) -> NodeJob:
     """Build a multi-node job from the parsed `gosgd launch` arguments. Raise `UserError` if they are invalid."""
-    job = _build_job(given)
+    cluster_file = getattr(given, "calibrate", None)
+    job = _build_job(given) if cluster_file is None else _build_calibration(given, cluster_file)
     cpus = getattr(given, "cpus", None) or getattr(given, "cpus_per_task", None)
     job = _with_cpus(job, cpus, "--cpus-per-task" if hasattr(given, "cpus_per_task") else "--cpus")
     if getattr(given, "elastic", False):
@@ -78,6 +83,20 @@ def _layout(args: Namespace) -> tuple[int, int | None, int | None]:
             )
     uses_cpus = args.workers_per_node is not None or (run.run.device == "cpu" and args.gpus_per_node is None)
     return (nodes, workers // nodes, None) if uses_cpus else (nodes, None, gpus)
+
+
+def _build_calibration(args: Namespace, cluster_file: str) -> CalibrationJob:
+    if args.is_module or args.config.endswith(".py") or args.elastic:
+        got = "--elastic" if args.elastic else "a script"
+        raise UserError(f"got --calibrate with {got}, expected a YAML job on a fixed number of nodes")
+    reject_control_characters("--calibrate", cluster_file)
+    if not Path(cluster_file).name:
+        raise UserError(f"--calibrate: got {cluster_file!r}, expected the name of a file, such as cluster.yaml")
+    check_output(Path(cluster_file), "--calibrate")
+    _, overrides = read_job(args.config, args.overrides, None)
+    job = _build_job(Namespace(**vars(args) | {"overrides": overrides}))
+    assert isinstance(job, YamlJob)
+    return CalibrationJob.of(job, cluster_file)
 
 
 def _build_job(args: Namespace) -> NodeJob:

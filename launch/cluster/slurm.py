@@ -21,6 +21,7 @@ from typing import Any
 
 from gosgd.configs.loader import dump, holds_settings
 from gosgd.configs.secret_store import write_config
+from gosgd.launch.cluster.calibration_job import CalibrationJob
 from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.elastic import ElasticCommands, print_elastic_notice
 from gosgd.launch.cluster.job_of_command import job_from_args
@@ -52,7 +53,8 @@ def run(given: argparse.Namespace) -> int:
     directory = job.prepare_directory()
     run_dir = directory.path.absolute()
     config_path = run_dir / CONFIG_FILE
-    is_queued = config_path.is_file() and not directory.resolved.is_file()
+    resumes = not isinstance(job, CalibrationJob)
+    is_queued = resumes and config_path.is_file() and not directory.resolved.is_file()
     if is_queued and not holds_settings(config_path, dump(with_run_dir(job.run, str(run_dir)))):
         raise UserError(
             f"{job.setting('dir')}: got {directory.path}, whose {CONFIG_FILE} belongs to another job that has not"
@@ -64,11 +66,13 @@ def run(given: argparse.Namespace) -> int:
         allocation_template_values(given, job.name, directory.logs.absolute(), "slurm-%j.log"),
         elastic=elastic,
         job=job,
+        resumes=resumes,
         **resource_template_values(given, job.cpus, gpus, lambda: format_slurm_memory(job.memory("--mem"))),
         run=str(run_dir),
         command=shlex.join(job.command(str(config_path), str(run_dir))),
     )
-    scripts = {SBATCH_SCRIPT_FILE: fill_template(Path(__file__).with_name("slurm_job.sh"), **template_values)}
+    template = "slurm_job.sh" if resumes else "slurm_calibrate.sh"
+    scripts = {SBATCH_SCRIPT_FILE: fill_template(Path(__file__).with_name(template), **template_values)}
     if elastic is not None:
         scripts[JOIN_SCRIPT] = fill_template(Path(__file__).with_name("slurm_join.sh"), **template_values)
         print_elastic_notice(job)
@@ -99,6 +103,7 @@ def allocation_template_values(given: argparse.Namespace, name: str, logs: Path,
     """Return the variables for the template slurm_allocation.sh. The caller adds `resource_template_values`."""
     return {
         "given": given,
+        "resumes": True,
         "job_name": re.sub(r"[^\w.-]", "_", name),
         "output": f"{str(logs).replace('%', '%%')}/{log_pattern}",  # escape %, which sbatch would expand
         "folder": str(Path.cwd()),

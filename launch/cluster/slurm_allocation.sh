@@ -7,8 +7,10 @@
 {% for option in ("time", "partition", "account") if given[option] is not none %}
 #SBATCH --{{ option }}={{ given[option] }}
 {% endfor %}
+{% if resumes %}
 #SBATCH --signal=B:USR2@{{ given.signal_before }}
 #SBATCH --requeue
+{% endif %}
 #SBATCH --open-mode=append
 #SBATCH --output={{ output | quote }}
 #SBATCH --chdir={{ folder | quote }}

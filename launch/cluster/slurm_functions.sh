@@ -1,11 +1,5 @@
 {# What a job shares with the allocations that join it. #}
-set -u
-export PYTHONSAFEPATH=1  # folders in the working directory hide no modules
-
-# The nodes sign their messages at the start with this secret, which only its owner can read.
-GOSGD_SECRET=$(< "$run/secret")
-export GOSGD_SECRET
-export GOSGD_CONFIG_SECRETS=$run/config.secrets.json  # for a script's arguments, if they have secrets
+{% include "slurm_environment.sh" %}
 
 {% include "wait_for.sh" %}
 

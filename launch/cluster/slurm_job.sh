@@ -25,11 +25,7 @@ start_torchrun() {
 {% if job.needs_gpu_check %}
     {% filter indent(4, first=true) %}{% include "prepare_node.sh" %}{% endfilter %}
 {% endif %}
-    exec {{ interpreter }} -m torch.distributed.run \
-{% for argument in job.arguments("gosgd-$SLURM_JOB_ID", "$head", "$port", "$SLURM_NODEID", "$SLURMD_NODENAME") %}
-    {{ '"' ~ argument ~ '"' if "$" in argument else argument }} \
-{% endfor %}
-    -m gosgd {{ command }}
+    {% filter indent(4, first=true) %}{% include "slurm_torchrun.sh" %}{% endfilter %}
 }
 {% endif %}
 

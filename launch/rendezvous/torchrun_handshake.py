@@ -49,9 +49,9 @@ class _HandshakeResult(BaseModel):
     refusal: str = ""  # the error message if the job was rejected
 
 
-def run_torchrun_process(program: JobDefinition) -> int:
+def run_torchrun_process(program: JobDefinition, may_supervise: bool = True) -> int:
     """Entry point of each process that torchrun starts: validate the job, run it, and return the exit code."""
-    may_supervise = is_child_of_torchrun() and is_local_rank_zero()
+    may_supervise = may_supervise and is_child_of_torchrun() and is_local_rank_zero()
     # Create the fork server before the store starts any threads and before user modules are imported.
     with ForkServer() if may_supervise else contextlib.nullcontext() as fork_server:
         log_to_stderr()

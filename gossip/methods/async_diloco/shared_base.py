@@ -64,6 +64,7 @@ class SharedBase:
         self, flat: FlatParameters, weights: BaseWeights, transport: Transport, approve: Callable[[AsyncRms], bool]
     ) -> None:
         self._flat = flat
+        self._clock = transport.clock
         self._passes_divergence_check = approve
         self.backend = copying.backend_for(flat.vector)  # type: ignore[attr-defined]
         self._completions = CompletionQueue(blocking=transport.clock.simulated)
@@ -100,6 +101,9 @@ class SharedBase:
                 weights, base = flat.vector[span], self.weights.vector[span]
                 weights.copy_(weights.to(parameter.dtype)).sub_(base.to(parameter.dtype)).add_(base)
 
+    def _share_of(self, block: int) -> float:
+        return sum(span.stop - span.start for span in self.weights.blocks[block]) / self._flat.dimension
+
     def _write_back_block(self, block: int) -> None:
         for span in self.weights.blocks[block]:
             if span.start < span.stop:
@@ -117,6 +121,7 @@ class SharedBase:
         """Compress a weight block's outer update. On a GPU, it is applied and sent after its copy to host memory."""
         self._undo_rounding(block)
         packet = self.weights.make_packet(block, header, rule)
+        self._clock.write_message(self._share_of(block))
         self._write_back_block(block)
         self._completions.add(self.backend.record(), partial(self._send_unless_diverged, block, packet))
 
@@ -160,6 +165,7 @@ class SharedBase:
     def add(self, block: int, packet: Bytes) -> None:
         self._undo_rounding(block)
         self.weights.add(block, torch.frombuffer(packet, dtype=torch.uint8))
+        self._clock.merge_message(self._share_of(block))
         self._write_back_block(block)
 
     def copy(self, block: int) -> tuple[Bytes, Event | None]:

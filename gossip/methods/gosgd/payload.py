@@ -65,6 +65,7 @@ class WeightPayload(Payload):
         self.monitor.before_write(block, message_id.receiver)
         if slot is not None:
             event = self.copier.write(slot, block)
+            self._transport.clock.write_message(1 / len(self._spans))
             self._newest_copies[block] = self.copier.magnitudes[block], slot.nbytes
         self._unapproved_copies[message_id] = self._newest_copies[block]
         if self._exchange.tracer.on:
@@ -93,6 +94,7 @@ class WeightPayload(Payload):
         kept_parts = self.load_filter.parts_to_keep(message_id, exchange.steps)
         if sender != self._me:  # not a message that was taken back
             self.merged_bytes += slot.nbytes
+        self._transport.clock.merge_message(1 / len(self._spans))
         self.copier.record_staleness(staleness)
         is_plain = not kept_parts and self.rule is None and status.state == State.ACTIVE
         if is_plain and self.copier.merge_later(slot, weight, exchange.steps, block):

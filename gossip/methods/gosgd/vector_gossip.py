@@ -185,7 +185,7 @@ class VectorGossip(PeerExchange):
         clock, blocks = self.job.clock, self.transport.blocks
         assumed_message_s = 0.0
         if clock.simulated:
-            assumed_message_s = assumed_message_cost_s(self.transport.spec, clock.model_bytes)
+            assumed_message_s = clock.message_s or assumed_message_cost_s(self.transport.spec, clock.model_bytes)
         elif self._copier.backend.asynchronous:
             self._copier.timer = DeviceTimer(self._copier.backend, blocks)
         return AutomaticRate(

@@ -7,6 +7,8 @@ from numbers import Integral
 from random import Random
 from typing import Any
 
+from torch import Tensor
+
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue.channels import Channel, Channels
 from gosgd.gossip.methods.p2p import records
@@ -94,11 +96,16 @@ class ChannelLink:
         if not self._has_room(connection, sum(map(len, parts))):
             self._count_skipped(peer)
             return False
+        self._transport.clock.write_message(self._share_of(fields))
         self._channels.send_snapshot(connection.channel, parts)
         connection.message_ends.append(connection.channel.bytes_queued)
         self._have_buffers.add(peer)
         self.sent += 1
         return True
+
+    def _share_of(self, fields: dict[str, Any]) -> float:
+        """Return the size of a message's tensors in models."""
+        return sum(value.nbytes for value in fields.values() if isinstance(value, Tensor)) / self._flat.vector.nbytes
 
     def _check_arguments(self, peer: Any, unnamed: tuple[Any, ...], fields: dict[str, Any]) -> None:
         if not isinstance(peer, Integral) or int(peer) not in self.known_ranks:
@@ -157,6 +164,7 @@ class ChannelLink:
         """Pass a message to `handle`. Buffers are averaged afterwards, so that a reply carries the unmixed values."""
         self._connect(sender)
         self.received += 1
+        self._transport.clock.merge_message(self._share_of(fields))
         buffers = fields.pop(_BUFFERS_FIELD, None)
         handle(PeerMessage(sender.member.rank, fields))
         if buffers is not None:

@@ -98,7 +98,7 @@ def _suits_persyn(cluster: Cluster) -> bool:
 
 
 def orthogonalization_steps(dry_run: DryRun, has_model: bool, step_s: float) -> float | None:
-    """Estimate the time of `train.orthogonalize` in steps, for a transformer with as many parameters as the model.
+    """Return the time of `train.orthogonalize` in steps. If it is not given, assume a transformer of the model's size.
 
     Return None if that is too long, if the job would reject the key, or if it fine-tunes, where the gain is small.
     """
@@ -108,7 +108,8 @@ def orthogonalization_steps(dry_run: DryRun, has_model: bool, step_s: float) -> 
         return None
     parameters = dry_run.simulated_bytes(flat.vector.nbytes) / flat.vector.element_size()
     width = 2 * math.pow(parameters, 1 / 3)  # that of a transformer which is about 100 times as wide as it is deep
-    steps = _FLOP_PER_WEIGHT_AND_WIDTH * width * parameters / ORTHOGONALIZATION_FLOPS / step_s
+    estimate_s = _FLOP_PER_WEIGHT_AND_WIDTH * width * parameters / ORTHOGONALIZATION_FLOPS
+    steps = (dry_run.options.orthogonalize_time or estimate_s) / step_s
     return steps if steps <= _MAX_ORTHOGONALIZATION_STEPS else None
 
 

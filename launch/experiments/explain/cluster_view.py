@@ -146,4 +146,4 @@ def format_estimates(estimates: dict[str, Any]) -> list[str]:
             bound = "<= " if estimates[key].get("bytes_are_upper_bound") else ""
             traffic = "-" if nbytes is None else bound + size(nbytes), "-" if ratio is None else f"{bound}{ratio:.3g}"
             rows.append([f"  {name}", *traffic, *("-" if time is None else format_number(time) for time in times)])
-    return ["", title, table(rows), *estimates["notes"]]
+    return ["", title, table(rows), *estimates["notes"], *estimates.get("sources", ())]

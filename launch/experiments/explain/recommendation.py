@@ -1,5 +1,6 @@
 """The first lines of `gosgd explain`: the `exchange` section that suits a cluster, and its step time beside DDP's."""
 
+import itertools
 from typing import Any
 
 from gosgd.gossip.methods import METHODS
@@ -78,6 +79,7 @@ def recommend(
         "step_s": step_s,
         **cluster._asdict(),
         "exchange": rules[0].exchange_line,
+        "estimates_orthogonalization": not options.orthogonalize_time,
         "layout": layout,
         "advice": advice,
         "assumes": [
@@ -100,19 +102,22 @@ def _gpus_per_host(dry_run: DryRun) -> int:
     return dry_run.cluster.workers_per_node * dry_run.cluster.processes
 
 
-def one_worker_per_host(dry_run: DryRun, cluster: Cluster, stragglers: Stragglers) -> dict[str, dict[str, int]]:
+def one_worker_per_host(dry_run: DryRun, cluster: Cluster, stragglers: Stragglers) -> dict[str, dict[str, Any]]:
     """Return the changes that merge each host's workers at the same global batch size, if that is advisable."""
     if not cluster.has_slow_link or stragglers != "none":
         return {}
     run, options = dry_run.run, dry_run.options
     merged = cluster.gpus // cluster.gpus_per_worker
-    workers_differ = getattr(run.data, "partition", None) or not isinstance(options.step_time, int | float)
+    workers_differ = getattr(run.data, "partition", None) or isinstance(options.step_time, str)
     if merged == 1 or cluster.is_sharded or workers_differ or run.run.workers != cluster.workers:
         return {}
     layout = {"run": {"workers": cluster.hosts}, "train": {"replicate": cluster.gpus}}
     if batch_size := getattr(run.data, "batch_size", None):
         layout["data"] = {"batch_size": merged * batch_size}
-    return layout | {"simulate": {"workers_per_node": 1}}
+    simulate: dict[str, Any] = {"workers_per_node": 1}
+    if isinstance(options.step_time, list):  # a host's GPUs now wait for each other
+        simulate["step_time"] = list(map(max, itertools.batched(options.step_time, merged, strict=True)))
+    return layout | {"simulate": simulate}
 
 
 def _validated(sections: dict[str, Any]) -> RunConfig:
@@ -141,10 +146,10 @@ def format_recommendation(link: dict[str, Any], estimates: dict[str, Any]) -> li
         step_s, ddp_s = (format_duration(estimates[key]["step_s"]) for key in ("recommended", "ddp"))
         lines.append(f"# predicted: {step_s} per step, and {ddp_s} with DDP")
     if link["orthogonalization_steps"] is not None:
-        lines.append(
-            f"# train.orthogonalize adds about {link['orthogonalization_steps']:.0%} to a step, on a GPU with"
-            f" {ORTHOGONALIZATION_FLOPS / 1e12:g} TFLOP/s"
+        gpu = (
+            f", on a GPU with {ORTHOGONALIZATION_FLOPS / 1e12:g} TFLOP/s" if link["estimates_orthogonalization"] else ""
         )
+        lines.append(f"# train.orthogonalize adds about {link['orthogonalization_steps']:.0%} to a step{gpu}")
     if (period := estimates["recommended"].get("period") or 0) > 1:
         lines.append(f"# a worker sends its weights to another host once in {format_number(period)} steps")
     if period > _LONGEST_USEFUL_PERIOD:

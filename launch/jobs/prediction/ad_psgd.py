@@ -35,16 +35,17 @@ def ad_psgd(dry_run: DryRun, options: PeerToPeerConfig) -> StepCost:
         *itertools.islice(_replay(dry_run, peers, options.tau), count), strict=True
     )
     steps = arrivals[-1] / step_s
-    broadcast_s = count / workers / steps * dry_run.cluster.broadcast_seconds(dry_run.simulated_bytes(nbytes))
+    broadcast_s = dry_run.cluster.broadcast_seconds(dry_run.simulated_bytes(nbytes))
+    busy_s = count / workers / steps * (broadcast_s + dry_run.message_s)
     node_bytes = dry_run.bytes_by_card(senders, receivers, nbytes).sum(1)
     border_workers = sum(any(dry_run.crosses_link(rank, peer) for peer in edges) for rank, edges in enumerate(peers))
     if sum(map(dry_run.crosses_link, senders, receivers)) < _MIN_REMOTE_MESSAGES_PER_WORKER * border_workers:
         # Fast exchanges within the nodes have used up the replay. A node sends at most one message per request.
         most_bytes = border_workers * dry_run.simulated_bytes(nbytes) / options.tau * step_s / dry_run.mean_step_s.min()
         bound = min(float(most_bytes), max(dry_run.link_bytes_per_s()) * step_s)
-        return StepCost(bound, step_s + broadcast_s, bytes_are_upper_bound=True)
+        return StepCost(bound, step_s + busy_s, bytes_are_upper_bound=True)
     busiest = max(node_bytes[nodes].mean() for nodes in _similar_nodes(dry_run, peers))
-    return StepCost(float(busiest) / steps, step_s + broadcast_s)
+    return StepCost(float(busiest) / steps, step_s + busy_s)
 
 
 def _similar_nodes(dry_run: DryRun, peers: Sequence[Sequence[int]]) -> list[list[int]]:

@@ -3,7 +3,7 @@
 import math
 import random
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import numpy as np
@@ -26,9 +26,11 @@ from gosgd.gossip.simulation.asynchronous_clock import CONTROL_BYTES
 from gosgd.gossip.simulation.event_queue import EventQueue
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.jobs.prediction.dry_run import ROUNDS, DryRun, StepCost, check_rule
+from gosgd.trainers.simulation import with_optimizer_of
 
 _NUM_SAMPLED_PUSHES = 2**13
 _NUM_REPLAYED_REQUESTS = 600
+_FIXED_POINT_ITERATIONS = 30
 
 
 def job_step_s(step_s: np.ndarray) -> float:
@@ -58,15 +60,23 @@ def _push_bytes(dry_run: DryRun, options: GoSGDConfig) -> int:
     return message_spec(options, dry_run.flat).message_bytes(for_scaling=dry_run.model_bytes is not None)
 
 
-def _gossip_step_s(dry_run: DryRun, options: GoSGDConfig, rho: float) -> float:
+def _gossip_step_s(
+    dry_run: DryRun, options: GoSGDConfig, rho: float, sent: Callable[[float], float] | None = None
+) -> float:
+    """Return the step time. `sent` tells how many of the `rho` messages fit into a step of some duration."""
     broadcast_s = dry_run.cluster.broadcast_seconds(dry_run.simulated_bytes(_push_bytes(dry_run, options)))
-    return job_step_s(dry_run.mean_step_s + rho * broadcast_s)
+    local_s = dry_run.mean_step_s + rho * broadcast_s
+    step_s = job_step_s(local_s + rho * dry_run.message_s)
+    if sent is not None and dry_run.message_s:
+        for _ in range(_FIXED_POINT_ITERATIONS):  # fewer messages shorten the step, in which then even fewer fit
+            step_s = job_step_s(local_s + sent(step_s) * dry_run.message_s)
+    return step_s
 
 
 def _fixed_rate_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     """Predict traffic and step time for asynchronous gossip, which skips messages when the network is saturated."""
     nbytes = _push_bytes(dry_run, options)
-    push_rate = min(options.first_rho, dry_run.workers - 1)
+    rho = push_rate = min(options.first_rho, dry_run.workers - 1)
     step_s = _gossip_step_s(dry_run, options, push_rate)
     push_rate = min(push_rate, (options.max_bandwidth or math.inf) * step_s / dry_run.simulated_bytes(nbytes))
     if not push_rate:
@@ -74,6 +84,12 @@ def _fixed_rate_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     senders, receivers = zip(*_sample_pushes(dry_run, options, math.ceil(push_rate)), strict=True)
     demand_bytes = dry_run.bytes_by_card(senders, receivers, nbytes) * push_rate * dry_run.workers / len(senders)
     card_bytes_per_s = np.array(dry_run.cluster.bytes_per_s[:-1]) / dry_run.cluster.links_per_node
+
+    def sent_messages(seconds: float) -> float:
+        skipped_bytes = np.maximum(0, demand_bytes - seconds * card_bytes_per_s[:, None]).sum()
+        return push_rate - float(skipped_bytes) / dry_run.simulated_bytes(nbytes) / dry_run.workers
+
+    step_s = _gossip_step_s(dry_run, options, rho, sent_messages)
     sent_bytes = np.minimum(demand_bytes, step_s * card_bytes_per_s[:, None]).sum(1)
     return StepCost(
         float(sent_bytes.max()),
@@ -85,10 +101,17 @@ def _fixed_rate_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
 def _automatic_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     """Predict gossip at the rate that `rho: auto` reaches if no transfer delays another."""
     flat, cluster = dry_run.flat, dry_run.cluster
-    message_s = assumed_message_cost_s(message_spec(options, flat), dry_run.model_bytes)
+    message_s = dry_run.message_s or assumed_message_cost_s(message_spec(options, flat), dry_run.model_bytes)
     rho = min(best_rho(dry_run.mean_step_s.tolist(), [message_s]), options.highest_rate(cluster.workers))
     nbytes = dry_run.simulated_bytes(_push_bytes(dry_run, options))
-    step_s = _gossip_step_s(dry_run, options, rho)
+    bytes_per_s = statistics.median_low(dry_run.link_bytes_per_s())
+    payload_fraction = nbytes / (nbytes + options.blocks_of(flat.dimension) * CONTROL_BYTES)
+
+    def sent_messages(seconds: float) -> float:
+        link_rho = BUSY_FRACTION * payload_fraction * bytes_per_s * seconds / (cluster.workers_per_node * nbytes)
+        return sum(split_rate(rho, link_rho, cluster.workers_per_node - 1)) if dry_run.has_links else rho
+
+    step_s = _gossip_step_s(dry_run, options, rho, sent_messages)
     if options.peers == "exponential" and dry_run.has_links:
         # A worker sends to one counterpart on each other node.
         _, inter_host_rho = split_rate(rho, cluster.nodes - 1, cluster.workers_per_node - 1)
@@ -96,8 +119,6 @@ def _automatic_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
         node_bytes = cluster.workers_per_node * worker_bytes
     else:
         node_bytes = _fixed_rate_gossip(dry_run, options.model_copy(update={"rho": rho})).node_bytes
-    bytes_per_s = statistics.median_low(dry_run.link_bytes_per_s())
-    payload_fraction = nbytes / (nbytes + options.blocks_of(flat.dimension) * CONTROL_BYTES)
     link_bytes = BUSY_FRACTION * payload_fraction * bytes_per_s * step_s
     is_unequal = dry_run.has_stragglers or len(set(cluster.bytes_per_s)) > 1
     # A peer gets no message until it has read the previous one, which matters if it is due one in most steps.
@@ -128,8 +149,7 @@ def async_diloco(dry_run: DryRun, options: AsyncDiLoCoConfig) -> StepCost:
     """Predict the period and the bits at which `PeriodController` settles. Each packet goes to every other worker."""
     if options.period == AUTO:
         dry_run.require_bandwidth("period: auto")
-    if dry_run.run.train.orthogonalize or "muon" in getattr(dry_run.run.optimizer, "name", "").lower():
-        options = options.preferring_plain_rule()
+    options = with_optimizer_of(dry_run.run, options)
     cluster, step_s = dry_run.cluster, np.median(dry_run.sampled_step_s, axis=0)  # as the controller measures it
     packets = packet_bytes(dry_run, bits=1)
     remote_peers = dry_run.workers - cluster.workers_per_node
@@ -147,6 +167,10 @@ def async_diloco(dry_run: DryRun, options: AsyncDiLoCoConfig) -> StepCost:
         periods = np.maximum(periods, bits * one_bit_periods)
     bytes_per_peer = np.where(bits == 1, sum(packets), sum(packet_bytes(dry_run, bits=2))) / periods
     step_s = dry_run.mean_step_s + (dry_run.workers - 1) * bytes_per_peer * cluster.broadcast_seconds(1)
+    if dry_run.message_s:  # a worker merges its own packets too
+        rounds_per_s = 1 / (periods * step_s)
+        merges = rounds_per_s.sum() * step_s
+        step_s = step_s + dry_run.computation.write_s / periods + merges * dry_run.computation.merge_s
     nodes = [cluster.node_index(rank) for rank in range(dry_run.workers)]
     bytes_per_s = np.bincount(nodes, bytes_per_peer / step_s) * (dry_run.workers - np.bincount(nodes))
     return StepCost(float(bytes_per_s.max()) * job_step_s(step_s), job_step_s(step_s), period=float(periods.max()))
@@ -162,7 +186,7 @@ def packet_bytes(dry_run: DryRun, bits: int) -> list[float]:
 
 def parameter_server(dry_run: DryRun, options: MethodConfig) -> StepCost:
     """Replay the requests to a parameter server, whose network link is the bottleneck."""
-    cluster, schedule = dry_run.cluster, options.exchanges(dry_run.workers)
+    cluster, computation, schedule = dry_run.cluster, dry_run.computation, options.exchanges(dry_run.workers)
     queue = EventQueue(dry_run.workers, cluster.network())
     server, nbytes = cluster.server, dry_run.simulated_bytes(dry_run.flat.vector.nbytes)
     rates = [float(rule.rate) for rule in schedule]
@@ -175,16 +199,17 @@ def parameter_server(dry_run: DryRun, options: MethodConfig) -> StepCost:
 
     def replay_worker(rank: int) -> Iterator[None]:
         while sum(steps) < job_steps:
-            step, broadcast_s = first_step + steps[rank], 0.0
+            step, busy_s = first_step + steps[rank], 0.0
             for rule, request, reply in zip(schedule, request_sizes, reply_sizes, strict=True):
                 for message in [(rank, server, request), (server, rank, reply)] if rule.due(step) else []:
                     queue.wait_for_message((rank, 0), *message)
                     yield
-                broadcast_s += rule.due(step) * cluster.broadcast_seconds(reply)
+                work_s = bool(request) * computation.write_s + bool(reply) * computation.merge_s
+                busy_s += rule.due(step) * (cluster.broadcast_seconds(reply) + work_s)
             local_steps = range(step, min(rule.next_due(step + 1) for rule in schedule))
             steps[rank] += len(local_steps)
             compute_s = dry_run.compute_time(rank, local_steps)
-            end_times[rank] = queue.network.now + broadcast_s + compute_s
+            end_times[rank] = queue.network.now + busy_s + compute_s
             queue.wait_until((rank, 0), end_times[rank])
             yield
 

@@ -18,6 +18,7 @@ from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.simulation import workload_of
 from gosgd.utils.errors import UserError
 
 ROUNDS = 60
@@ -55,8 +56,9 @@ class DryRun(SynchronousClock):
         self.knows_shapes = flat is not None or options.model_shapes is not None
         self.flat = flat or FlatParameters(nn.ParameterList([torch.empty(_DUMMY_MODEL_NUMEL, device="meta")]))
         job = Job(0, self.workers, 0, cast(Any, None), supervised=False)  # no shared-memory directory needed
+        train, workload = run.train, workload_of(run, exchange)
         super().__init__(
-            options, job, run.seed, torch.device("cpu"), 1, run.train.grad_accum_steps, run.train.processes
+            options, job, run.seed, torch.device("cpu"), 1, train.grad_accum_steps, train.processes, workload
         )
         self.set_model(self.flat.parameters, self.flat.vector.nbytes, exchange.averages_gradients)
         self.cluster = self._cluster
