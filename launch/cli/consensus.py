@@ -6,6 +6,7 @@ examples:
   gosgd consensus --rhos 0.1 --real --json -
   gosgd consensus --methods gosgd,gosgd_uniform --slow 5
   gosgd consensus --methods gosgd,ring,one_peer_exponential --rhos 0.1
+  gosgd consensus --methods ring,one_peer_exponential --workers 16 --hosts 4
   gosgd consensus --methods ring --rhos 1 --option rule=gosgd:ChocoSign
 """
 
@@ -41,6 +42,9 @@ def add_arguments(parser: ArgumentParser) -> None:
         "comma-separated communication rates (exchanges per worker and step), or auto",
     )
     add_option_with_default(parser, "--workers", 8, "M", "number of workers")
+    parser.add_argument(
+        "--hosts", type=int, metavar="N", help="also count the messages between N hosts of consecutive workers"
+    )
     add_option_with_default(parser, "--dim", 1000, "D", "number of model parameters per worker")
     add_option_with_default(parser, "--steps", 1000, "N", "number of rounds or ticks to simulate, depending on --clock")
     clock_help = "round: all workers update in each step; tick: one random worker does"

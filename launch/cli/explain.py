@@ -38,6 +38,7 @@ def run(args: Namespace) -> int:
     Raises:
         UserError: the configuration is invalid, or a custom method declares no communication schedule.
     """
+    from gosgd.launch.experiments.compare.real_model import plan_loop
     from gosgd.launch.experiments.explain.analysis import analyze, format_analysis
     from gosgd.launch.experiments.explain.answer import format_prediction, predict
     from gosgd.launch.experiments.explain.planned_model import PlannedModel, names_files, plan_model
@@ -53,8 +54,10 @@ def run(args: Namespace) -> int:
         warnings = exchange.warnings(job.run.workers) if has_exchange else []
     for warning in warnings:
         print_message(f"warning: {warning}")
-    planned_model = functools.cache(lambda: plan_model(job))
     results: dict[str, Any] = {"workers": job.run.workers, "warnings": warnings, "cluster": None, "link": None}
+    # Finding a loop's model runs the user's code and loads its data, which a given size saves.
+    runs_loop = job.loop is not None and not (simulate and simulate.model_bytes)
+    planned_model = functools.cache(lambda: plan_loop(job) if runs_loop else plan_model(job))
     if not has_exchange and not (args.bandwidth or (simulate and simulate.bandwidth)):
         raise UserError(
             "got no exchange and no bandwidth, expected one of them; for a recommendation, add --hosts 8 --bandwidth"

@@ -1,6 +1,6 @@
 """The entries with which a checkpoint describes its flat vector, so that it can be averaged without the model."""
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import torch
 from torch import Tensor, nn
@@ -16,11 +16,12 @@ class Layout(TypedDict):
 
     views: dict[str, tuple[list[int], list[int], int]]  # shape, strides and offset in the unsharded vector
     frozen: list[str]  # shared parameters outside the vector, which are stored only once they have changed
+    buffers: NotRequired[list[str]]  # the views that are not parameters
 
 
 def describe_layout(model: nn.Module, flat: FlatParameters) -> Layout:
     """With FSDP2, only the result of shard 0 is valid. That process writes the file's header."""
-    layout = Layout(views={}, frozen=[])
+    layout = Layout(views={}, frozen=[], buffers=[])
     shard_starts = {part.tensor.data_ptr(): part.start for part in flat.whole(flat.vector).parts}
     starts = {id(info.tensor): span.start for info, span in zip(flat.tensors, flat.spans, strict=True)}
     local_ids = flat.local_ids()
@@ -37,6 +38,8 @@ def describe_layout(model: nn.Module, flat: FlatParameters) -> Layout:
                 layout["frozen"].append(name)
             continue
         layout["views"][name] = [*value.shape], [*view.stride()], start
+        if not isinstance(value, nn.Parameter):
+            layout["buffers"].append(name)
     return layout
 
 

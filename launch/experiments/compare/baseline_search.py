@@ -1,24 +1,49 @@
 """Gives the baselines more time, to find two budgets that enclose the time in which the first reaches the winner."""
 
+import bisect
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from gosgd.configs.loader import with_values
 from gosgd.launch.errors import print_message
-from gosgd.launch.experiments.compare.results import Result, SpeedUp
+from gosgd.launch.experiments.compare.results import OUTRUN, Result, SpeedUp
 from gosgd.launch.experiments.compare.rows import WITH_ACCUMULATION, Row
 from gosgd.launch.experiments.compare.stages import TIME_TOLERANCE, Stages
 from gosgd.launch.experiments.compare.study import DIVERGED, Outcome
 from gosgd.launch.experiments.sweep.progress import work_of
 
-_COVERED = "is behind a run with at least its steps and its batch size"
+_WINDOW = 4
+"""Without a limit on the time, the search looks at budgets up to this many times the longest one so far."""
 Attempts = dict[float, Result]
 """The results of one baseline, by the factor on the budget."""
 
 
+def most_work(stages: Stages, baselines: Sequence[Row]) -> float:
+    """Return the `work_of` a search that bisects the costliest baseline and tries each other one, at full length."""
+    planner, longest = stages.planner, 2 * stages.planner.steps
+    configs = (with_values(planner.job, planner.variant(row)).config for row in baselines)
+    run = planner.job.config
+    works = [
+        work_of(
+            config, planner.steps * run.run.workers * run.train.replicate / row.batches if row.is_alone else longest
+        )
+        for row, config in zip(baselines, configs, strict=True)
+    ]
+    bisections = _runs_to_bisect(3 * math.ceil(math.log2(max(_WINDOW, planner.cluster.hosts))))
+    return stages.runs_per_row * (sum(works) + (bisections - 1) * max(works, default=0))
+
+
+def _runs_to_bisect(candidates: int) -> int:
+    """Return the runs of a plain bisection, and one more, which lets the search follow its estimates."""
+    return candidates.bit_length() + 1
+
+
 class BaselineSearch:
-    """Searches the budgets of the leading baseline. At most one run shows whether another gets there sooner.
+    """Bisects the budgets of the leading baseline. At most one run shows whether another gets there sooner.
+
+    It measures a time and chooses nothing for the user, so it goes by the scores on test data.
 
     Attributes:
         longer: the runs with more than the equal time.
@@ -26,9 +51,9 @@ class BaselineSearch:
 
     def __init__(self, stages: Stages, baselines: Sequence[Result], winner: Result) -> None:
         self._stages, self._planner, self._winner = stages, stages.planner, winner
-        self._attempts: dict[str, Attempts] = {
-            result.row.method: {1.0: result} for result in sorted(baselines, key=lambda result: result.cost)
-        }
+        baselines = sorted(baselines, key=lambda result: result.cost)
+        self._leader = baselines[0]
+        self._attempts: dict[str, Attempts] = {result.row.method: {1.0: result} for result in baselines}
         self._limit = math.inf
         for method, base in WITH_ACCUMULATION.items():
             if base in self._attempts:
@@ -41,6 +66,7 @@ class BaselineSearch:
     def run(self) -> SpeedUp:
         self._enclose(next(iter(self._attempts)))
         while checks := self._open_checks():
+            self._stages.study.later_work = most_work(self._stages, [self._attempts[one][1.0].row for one in checks])
             self._attempt({method: factor for method, factor in checks.items() if factor < self._high(method)})
             if ahead := [method for method, factor in checks.items() if self._high(method) <= factor]:
                 self._enclose(min(ahead, key=lambda method: self._attempts[method][self._high(method)].cost))
@@ -91,7 +117,7 @@ class BaselineSearch:
                 if row.same_rank_share * row.budget_s >= (1 - 1e-6) * least_s or row.steps == row.max_steps:
                     break
             if factor > low and self._is_covered(row):
-                attempts[factor] = replace(attempts[low], row=row, outcome=Outcome(problem=_COVERED))
+                attempts[factor] = replace(attempts[low], row=row, outcome=Outcome(problem=OUTRUN))
             elif factor > low:
                 checks[method], rows[method] = factor, row
         for method, row in reversed(list(rows.items())):  # it is settled as well if a row that covers it fails
@@ -133,17 +159,25 @@ class BaselineSearch:
         self._enclosed.append(method)
 
     def _narrow(self, method: str, attempts: Attempts, train: Callable[[float], Result]) -> None:
-        """Try the factor that the scores so far predict, until the bracket has no other factor within it."""
+        """Try factors until the bracket has no other within it.
+
+        Each is the one that the scores predict, moved towards the middle so that the runs left suffice to bisect.
+        """
+        runs_left = 0
         while True:
             low, high = self._bracket(attempts)
-            highest = min(2 * low * (1 + TIME_TOLERANCE), self._limit) if high == math.inf else high - 1e-9
+            highest = min(high - 1e-9, self._limit)
+            if highest == math.inf:
+                highest, runs_left = _WINDOW * low, 0
             factors = [one for one in itertools.takewhile(lambda one: one <= highest, self._factors()) if one > low]  # noqa: B023
             row = attempts[low].row
             is_exhausted = row.steps == row.max_steps and row.settings == self._planner.row(method, 2 * low).settings
             if not factors or is_exhausted or _is_broken(attempts[low]):
                 return
-            estimate = self._estimate(attempts, low, high)
-            factor = next((factor for factor in factors if factor >= estimate), factors[-1])
+            runs_left = (runs_left or _runs_to_bisect(len(factors))) - 1
+            estimate, side = self._estimate(attempts, low, high), 2**runs_left - 1
+            index = min(bisect.bisect_left(factors, estimate), len(factors) - 1)
+            factor = factors[min(max(index, len(factors) - 1 - side), side)]
             attempts[factor] = train(factor)
 
     def _estimate(self, attempts: Attempts, low: float, high: float) -> float:
@@ -151,7 +185,7 @@ class BaselineSearch:
         other = high if high < math.inf else max((factor for factor in attempts if factor < low), default=low)
         slope = (attempts[other].cost - attempts[low].cost) / (math.log(other / low) or math.nan)
         if not -math.inf < slope < 0:
-            return math.sqrt(low * high)
+            return math.sqrt(low * high) if high < math.inf else 2 * low
         return low * math.exp(min(10.0, (self._winner.cost - attempts[low].cost) / slope))
 
     def _pilot(self, method: str, factor: float) -> Result:
@@ -171,7 +205,6 @@ class BaselineSearch:
             study.narrow_grid(name, self._latest(method))
         if new := [name for name, row in rows.items() if self._stages.is_new(row)]:
             print_message(f"training with more time: {', '.join(new)}")
-            study.later_work = max(0, study.later_work - self._stages.runs_per_row * work_of(study.job.config) / 4)
         results = self._stages.train(rows)
         self.longer += [result for name, result in zip(rows, results, strict=True) if name == result.name in new]
         for (method, factor), result in zip(factors.items(), results, strict=True):
@@ -188,9 +221,10 @@ class BaselineSearch:
 
     def _latest(self, method: str) -> Outcome:
         """Return a baseline's last outcome with runs, whose tuned values suit a long budget better than the first."""
-        return [result.outcome for result in self._attempts[method].values() if result.outcome.runs][-1]
+        results = self._leader, *self._attempts[method].values()
+        return [result.outcome for result in results if result.outcome.runs][-1]
 
 
 def _is_broken(result: Result) -> bool:
     """Return whether a run has failed, so that it says nothing about its budget, and longer ones are not tried."""
-    return result.outcome.problem not in ("", DIVERGED, _COVERED)
+    return result.outcome.problem not in ("", DIVERGED, OUTRUN)

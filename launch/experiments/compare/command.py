@@ -9,14 +9,15 @@ from typing import NamedTuple
 from gosgd.configs.loader import LoadedConfig, with_values
 from gosgd.configs.secret_store import write_config
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
-from gosgd.launch.experiments.compare.baseline_search import BaselineSearch
-from gosgd.launch.experiments.compare.probe import probe
+from gosgd.launch.experiments.compare.baseline_search import BaselineSearch, most_work
+from gosgd.launch.experiments.compare.probe import JobProbe, probe
 from gosgd.launch.experiments.compare.real_job import RealJob, shrink
-from gosgd.launch.experiments.compare.results import find_winner, has_hardly_learned
+from gosgd.launch.experiments.compare.results import OUTRUN, Result, find_winner, has_hardly_learned
 from gosgd.launch.experiments.compare.rows import DEFAULT, select_rows
+from gosgd.launch.experiments.compare.schedules import RateCurve
 from gosgd.launch.experiments.compare.stages import Stages
-from gosgd.launch.experiments.compare.study import Grid, Study, check_own_files
-from gosgd.launch.experiments.compare.verdict import Findings, make_verdict
+from gosgd.launch.experiments.compare.study import Grid, Interrupted, Study, check_own_files
+from gosgd.launch.experiments.compare.verdict import Findings, make_table, make_verdict
 from gosgd.launch.experiments.report.verdict import VERDICT_FILE, ComparisonVerdict
 from gosgd.launch.experiments.sweep.comparison import update_comparison
 from gosgd.launch.experiments.sweep.folder import SweepFolder
@@ -25,6 +26,7 @@ from gosgd.launch.experiments.sweep.scheduler import Machine, Scheduler
 from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.data.summary_line import join_with_and
 from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE
 from gosgd.utils.atomic_files import to_json
 from gosgd.utils.durations import format_duration
@@ -32,6 +34,7 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.secret_options import mask_secrets
 
 _BEST_FILE = "best.yaml"
+_VALIDATES_SINCE = 15  # a version of the run directory
 
 
 class Options(NamedTuple):
@@ -58,7 +61,7 @@ def compare(job: LoadedConfig[RunConfig], options: Options, fork_server: ForkSer
     real = RealJob.inspect(job, bool(options.shrink), fork_server)
     machine = Machine.detect()
     study = Study(
-        real.timed(trial_job), folder, Scheduler(fork_server, machine), len(machine.gpus), options.seeds, grid
+        real.trial(options.shrink), folder, Scheduler(fork_server, machine), len(machine.gpus), options.seeds, grid
     )
     folder.create()
     with file_lock(folder.path / ".comparison-lock", wait=False) as is_locked:
@@ -67,7 +70,11 @@ def compare(job: LoadedConfig[RunConfig], options: Options, fork_server: ForkSer
                 f"--out: got {folder.path}, which another comparison is using; wait for it to end, or use a different"
                 " directory"
             )
-        return _write_results(study, _train(study, real, selected))
+        try:
+            return _write_results(study, _train(study, real, selected))
+        except Interrupted:
+            print_message("run the same command again to continue the comparison")
+            raise
 
 
 def _train(study: Study, real: RealJob, selected: Sequence[str]) -> Findings:
@@ -75,31 +82,69 @@ def _train(study: Study, real: RealJob, selected: Sequence[str]) -> Findings:
     probe_folder = SweepFolder(study.folder.path / ".probe")
     probe_folder.ignore_changed_files = study.folder.ignore_changed_files
     short_study = replace(study, folder=probe_folder, seeds=1, grid=Grid({}), variants={}, later_work=math.inf)
-    found = probe(short_study, real.model and real.model.steps)
-    planner = found.planner
-    study.job = planner.job
+    found = probe(short_study, real, study.began_before(_VALIDATES_SINCE))
+    study.job, study.split = found.planner.job, found.split
     for name in (_BEST_FILE, VERDICT_FILE):  # an interrupted comparison must not leave those of an earlier one
         (study.folder.path / name).unlink(missing_ok=True)
 
     stages = Stages(study, found)
+    try:
+        return _train_stages(stages, found, real, selected)
+    except Interrupted, KeyboardInterrupt:
+        if finished := stages.finished:
+            budget_s = found.planner.budget_s
+            equal = [result for result in finished if result.row.budget_s == budget_s]
+            table = make_table(found, equal, [result for result in finished if result.row.budget_s != budget_s])
+            print(
+                table.terminal_table(), "", "The comparison is incomplete, so it has no verdict.", sep="\n", flush=True
+            )
+        raise
+
+
+def _train_stages(stages: Stages, found: JobProbe, real: RealJob, selected: Sequence[str]) -> Findings:
+    planner = found.planner
     optimizer_trials = stages.choose_optimizer()
     print_message(f"training each row for {format_duration(planner.budget_s)} of simulated time")
-    trained = stages.train({row.method: row for row in planner.rows(selected)})
-    results = list({result.name: result for result in trained}.values())
+    rows = planner.rows(selected)
+    stages.study.later_work = most_work(stages, [row for row in rows if row.is_baseline])
+    results = stages.train_for_equal_time(rows, selected)
     if all(result.score is None for result in results):
         raise RunFailedError("; ".join(f"{result.name} {result.outcome.problem}" for result in results))
     winner, tied = find_winner(results, found.initial_score)
-    has_learned = not has_hardly_learned(min(results, key=lambda result: result.cost), found.initial_score)
+    has_learned = not has_hardly_learned(results, found.initial_score)
     findings = Findings(
         found, real, optimizer_trials, results, winner, tied, has_learned, is_complete=DEFAULT in selected
     )
+    if problem := _schedule_problem(found, real, results):
+        return replace(findings, schedule_problem=problem)
     baselines = [result for result in results if result.row.is_baseline and result.score is not None]
-    if winner.row.is_baseline or not baselines or not has_learned:
+    if winner.row.is_baseline or not baselines or not has_learned or findings.equal_on_test_data:
         return findings
-    search = BaselineSearch(stages, baselines, winner)
+    outrun = [result for result in results if result.outcome.problem == OUTRUN]
+    search = BaselineSearch(stages, [*baselines, *outrun], winner)
     speedup = search.run()
     longer = sorted(search.longer, key=lambda result: (result.row.method, result.row.budget_s))
-    return replace(findings, speedup=speedup, longer=longer)
+    problem = _schedule_problem(found, real, longer)
+    return replace(findings, speedup=None if problem else speedup, longer=longer, schedule_problem=problem)
+
+
+def _schedule_problem(found: JobProbe, real: RealJob, results: Sequence[Result]) -> str:
+    """Return what is wrong if a loop's rows have not all run through its whole schedule, and how to fix it."""
+    curves = {result.name: RateCurve.of(result.outcome.runs[0]) for result in results if result.outcome.runs}
+    if real.job.config.loop is None or not curves:
+        return ""
+    reference = found.rates or max(curves.values(), key=lambda curve: curve.steps)
+    if names := [name for name, curve in curves.items() if not curve.follows(reference)]:
+        return (
+            f"The learning rates of {join_with_and(names)} did not run through the job's whole schedule, so there is no"
+            " speed-up. Pass the scheduler to worker.attach, or compute the rate from worker.step."
+        )
+    if real.is_shrunken and reference.ends_in_warmup:
+        return (
+            "The shrunken job ends during its warm-up, so there is no speed-up. Shrink the warm-up too. If it counts"
+            " epochs, shrink train.steps instead of train.epochs, which keeps the whole schedule."
+        )
+    return ""
 
 
 def _write_results(study: Study, findings: Findings) -> int:

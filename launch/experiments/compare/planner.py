@@ -4,6 +4,7 @@ import itertools
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 
@@ -28,6 +29,7 @@ from gosgd.launch.experiments.compare.rows import (
     POWERSGD,
     THIS_JOB,
     WITH_ACCUMULATION,
+    WITH_FULL_BATCH,
     Row,
     duration_settings,
 )
@@ -38,6 +40,7 @@ from gosgd.launch.experiments.sweep.combinations import Settings
 from gosgd.launch.jobs.cluster_prediction import step_cost
 from gosgd.launch.jobs.prediction.asynchronous import job_step_s
 from gosgd.launch.jobs.prediction.dry_run import DryRun, StepCost
+from gosgd.launch.jobs.prediction.placeholder_weights import trained_part
 from gosgd.trainers.config import RunConfig, get_method_options
 from gosgd.utils.errors import UserError
 
@@ -52,6 +55,8 @@ FIRST_COMPRESSED_STEP = 2
 _ASSUMED_WARMUP = 0.1
 """The share of the steps that PyTorch's documentation suggests to train before PowerSGD starts."""
 _MAX_SAMPLED_STEPS = 2000
+_MOST_PROCESSES, _MOST_MULTIPLIED = 32, 8
+"""A loop without `worker.micro_batches` accumulates on up to this many processes, or with up to this larger a batch."""
 _SERVER_PERIODS = {"easgd": ("tau",), "downpour": ("n_fetch", "n_push")}
 
 
@@ -72,46 +77,56 @@ def one_gpu_settings(job: RunConfig, slowdown: float = 1) -> Settings:
     return settings | ({"train.replicate": 1} if job.train.replicate > 1 else {})
 
 
-class Planner:
-    """Plans the rows of a job that has `train.steps` and a `simulate` section.
+class JobTraits(NamedTuple):
+    """What planning needs to know about a job beyond its configuration.
 
-    Args:
-        flat: the weights of the trained model.
+    Attributes:
         layout: the settings that merge each node's GPUs into one worker, for the methods with local steps.
         solo_slowdown: how much larger the batch of a GPU becomes if it is the only one.
         real_steps: the real job's steps, if `--shrink` has changed them.
-        can_pool: whether one process with the batches of several workers computes the same gradient as they do.
+        model_bytes, buffer_bytes: the sizes of the real model without modules such as an EMA, and of its buffers.
+        can_accumulate: whether the job follows `train.grad_accum_steps`.
+        batch_key: the key with which one process computes the same gradient as several do, if there is one.
+        stretch: the settings with which any number of steps runs through the job's schedule; empty if it scales.
+    """
+
+    layout: Settings = {}  # noqa: RUF012
+    solo_slowdown: float = 1
+    real_steps: int | None = None
+    model_bytes: float | None = None
+    buffer_bytes: int | None = None
+    can_accumulate: bool = True
+    batch_key: str | None = None
+    stretch: Settings = {}  # noqa: RUF012
+
+
+class Planner:
+    """Plans the rows of a job that has `train.steps` and a `simulate` section. `flat` has the trained model's weights.
 
     Attributes:
         optimizer_settings: what all rows change about the job's optimizer.
+        real_bytes: the size of all exchanged tensors in the real job.
+        model_bytes: the part of them that DDP sends.
     """
 
-    def __init__(
-        self,
-        job: LoadedConfig[RunConfig],
-        flat: FlatParameters,
-        layout: Settings,
-        solo_slowdown: float,
-        real_steps: int | None = None,
-        can_pool: bool = False,
-    ) -> None:
-        self.job, self.flat, self._solo_slowdown = job, flat, solo_slowdown
-        run = job.config
+    def __init__(self, job: LoadedConfig[RunConfig], flat: FlatParameters, traits: JobTraits) -> None:
+        self.job, self.flat, self.traits = job, flat, traits
+        run, self.trained = job.config, trained_part(flat)
         assert run.simulate is not None and run.train.steps is not None
         self.steps, self.simulate = run.train.steps, run.simulate
+        self._trained_share = self.trained.vector.nbytes / flat.vector.nbytes
         self.real_bytes = run.simulate.model_bytes or flat.vector.nbytes
-        self._real_shapes = run.simulate.model_shapes or _widened_shapes(flat, self.real_bytes)
-        self.width, self.real_width = _width(count_shapes(flat.parameters)), _width(self._real_shapes)
-        self.real_steps = real_steps or self.steps
-        self.can_accumulate = run.loop is None and run.train.compile != "reduce-overhead"
-        self._can_pool = can_pool and self.can_accumulate
+        self.model_bytes = traits.model_bytes or self._trained_share * self.real_bytes
+        self._real_shapes = run.simulate.model_shapes or _widened_shapes(self.trained, self.model_bytes)
+        self.width, self.real_width = _width(count_shapes(self.trained.parameters)), _width(self._real_shapes)
+        self.real_steps = traits.real_steps or self.steps
         self.optimizer_settings: Settings = {}
         dry_run = DryRun(run, FullySyncConfig(), run.simulate, flat)
         self.budget_s = self.steps * job_step_s(dry_run.mean_step_s)
         compute_s = mean_compute_s(run, run.simulate)
         self.cluster, self._stragglers = describe(dry_run, min(dry_run.link_bytes_per_s()) * compute_s)
         self._gpus = run.run.workers * run.train.replicate
-        self._layout = layout if self.cluster.has_slow_link else {}
+        self._layout = traits.layout if self.cluster.has_slow_link else {}
         self._costs: dict[str, StepCost] = {}
         self._own_name = ""
 
@@ -127,6 +142,10 @@ class Planner:
     def _default_rows(self) -> list[Row]:
         """Return all rows that apply to the job and differ from each other."""
         rows = [row for row in map(self.row, DEFAULT_ROWS) if self._applies(row)]
+        alone = ONE_NODE if ONE_NODE in (row.method for row in rows) else ONE_GPU
+        full = self.row(next(name for name, base in WITH_FULL_BATCH.items() if base == alone))
+        if any(full.outruns(row) and not any(other.outruns(row) for other in rows) for row in rows):
+            rows.append(full)
         own = self.row(self._own_name)
         *exchanges, own_exchange = (with_values(self.job, row.settings).config.exchange for row in (*rows, own))
         return rows if own_exchange in exchanges else [own, *rows]
@@ -142,12 +161,12 @@ class Planner:
     def row(self, method: str, factor: float = 1) -> Row:
         """Return a row with `factor` times the budget."""
         budget_s = factor * self.budget_s
-        if method in (ONE_GPU, ONE_NODE, *WITH_ACCUMULATION):
+        if method in (ONE_GPU, ONE_NODE, *WITH_ACCUMULATION, *WITH_FULL_BATCH):
             return self._with_shortcut(self._alone(method, budget_s))
         if method in (POWERSGD, LATE_POWERSGD):
             return self._with_shortcut(self._best_powersgd(method, budget_s))
         if method == DDP_ACCUMULATION:
-            amounts = _AMOUNTS if self.can_accumulate and self.cluster.has_slow_link else [1]
+            amounts = self.accumulations() if self.cluster.has_slow_link else [1]
             bfloat16 = self._ddp(compress="bfloat16")
             rows = (self._all_gpus(method, bfloat16, budget_s, amount) for amount in amounts)
             return self._with_shortcut(_most_that_fits(rows))
@@ -161,9 +180,12 @@ class Planner:
     def variant(self, row: Row) -> Settings:
         """Return the settings with which a row is trained here."""
         settings = row.settings | row.shortcut | self.optimizer_settings
-        if self._can_pool and (gpus := settings.get("train.replicate", self.job.config.train.replicate)) > 1:
-            settings |= {"train.replicate": 1, "simulate.gpus_per_worker": gpus}
-        return settings | duration_settings(self.job.config, row.steps)
+        key, stretch = self.traits.batch_key, self.traits.stretch
+        if key and (gpus := settings.get("train.replicate", self.job.config.train.replicate)) > 1:
+            # The layout has already multiplied a built-in batch size, which is that of a worker.
+            batch = {key: gpus * self._batch_size()} if self.job.config.loop else {}
+            settings |= {"train.replicate": 1, "simulate.gpus_per_worker": gpus} | batch
+        return settings | duration_settings(self.job.config, row.steps, scales_schedule=not stretch) | stretch
 
     def real_rank(self, rank: int) -> int:
         """Return a rank of PowerSGD in proportion to the real model's width."""
@@ -173,6 +195,25 @@ class Planner:
         """Return the factor on the budget in which one GPU or one node draws as many samples as the job."""
         row = self._alone(method, self.budget_s)
         return self.steps * row.step_s * self._gpus / row.batches / self.budget_s
+
+    def _batch_size(self) -> int:
+        """Return the job's value of `batch_key`."""
+        run = self.job.config
+        return run.train.batch_multiplier if run.loop else getattr(run.data, "batch_size", 0)
+
+    def _size_for_ddp(self, model_bytes: float) -> str:
+        """Return the `simulate.model_size` at which the trained tensors have this size, whatever that of the others."""
+        return f"{round(model_bytes / self._trained_share)}B"
+
+    def accumulations(self) -> Sequence[int]:
+        """Return the numbers of batches per step that can be trained here on all GPUs."""
+        run = self.job.config
+        if self.traits.can_accumulate:
+            return _AMOUNTS
+        if run.loop is None or self.traits.solo_slowdown != run.train.replicate:  # more workers would share the batch
+            return [1]
+        most = _MOST_MULTIPLIED if self.traits.batch_key else max(1, _MOST_PROCESSES // self._gpus)
+        return [amount for amount in _AMOUNTS if amount <= most]
 
     def _settings(self, method: str) -> Settings:
         if method == self._own_name:
@@ -212,35 +253,34 @@ class Planner:
         return best
 
     def _alone(self, method: str, budget_s: float) -> Row:
-        """Return the row of the fastest GPU or node. With accumulation, it keeps about the job's steps."""
+        """Return the row of the fastest GPU or node. With accumulation, it keeps the job's steps or its batch."""
         run, gpus = self.job.config, self.cluster.gpus
-        if WITH_ACCUMULATION.get(method, method) == ONE_GPU:
-            settings, batches = one_gpu_settings(run, self._solo_slowdown), self._solo_slowdown
+        base = (WITH_ACCUMULATION | WITH_FULL_BATCH).get(method, method)
+        if base == ONE_GPU:
+            settings, batches = one_gpu_settings(run, self.traits.solo_slowdown), self.traits.solo_slowdown
         else:
             workers = gpus // run.train.replicate
-            slowdown = max(1, self._solo_slowdown / gpus)
+            slowdown = max(1, self.traits.solo_slowdown / gpus)
             settings, batches = self._ddp() | {"run.workers": workers, "simulate.bandwidth": None}, gpus * slowdown
             if isinstance(self.simulate.step_time, list) or slowdown != 1:
                 times = self._compute_times({})
                 nodes = [times[first : first + workers] for first in range(0, len(times) - workers + 1, workers)]
                 settings["simulate.step_time"] = [slowdown * seconds for seconds in min(nodes, key=max)]
         row = self._predicted(method, settings, budget_s)
-        amount = min(math.floor(budget_s / row.step_s / self.steps + 0.1), self._gpus // round(batches))
-        if method not in WITH_ACCUMULATION or amount < 2:
-            return replace(row, method=WITH_ACCUMULATION.get(method, method), batches=batches)
+        amount = self._gpus // round(batches)
+        if method in WITH_ACCUMULATION:
+            amount = min(math.floor(budget_s / row.step_s / self.steps + 0.1), amount)
+        if method == base or amount < 2:
+            return replace(row, method=base, batches=batches)
         row = self._predicted(method, settings | self._accumulation(settings, amount), budget_s)
-        if self.can_accumulate:
-            return replace(row, batches=amount * batches)
-        # Workers whose gradients are averaged compute the same updates as the accumulation that the user would add.
-        more_workers = self._ddp() | {"run.workers": amount * settings["run.workers"]}
-        return replace(row, batches=amount * batches, shortcut=_timed_as(row.step_s) | more_workers)
+        return replace(row, batches=amount * batches, accumulation=amount)
 
     def _all_gpus(self, method: str, settings: Settings, budget_s: float, accumulation: int = 1) -> Row:
         if accumulation > 1:
             settings = settings | self._accumulation(settings, accumulation)
         row = Row(method, settings, budget_s, self.budget_s / self.steps, max_steps=2 * self.steps)
         row = self._timed_for_real_shapes(row) if row.powersgd else self._predicted(method, settings, budget_s)
-        return replace(row, max_steps=2 * self.steps, batches=accumulation * self._gpus)
+        return replace(row, max_steps=2 * self.steps, batches=accumulation * self._gpus, accumulation=accumulation)
 
     def _accumulation(self, settings: Settings, amount: int) -> Settings:
         """Return the settings for `amount` batches per step, whose random delays partly cancel out."""
@@ -248,7 +288,7 @@ class Planner:
         times = [amount * seconds for seconds in self._compute_times(settings)]
         changes: Settings = {"simulate.step_time": times if len(set(times)) > 1 else times[0]}
         changes["simulate.jitter"] = round(jitter, 4)
-        if self.can_accumulate:
+        if self.traits.can_accumulate or self.job.config.loop:
             changes["train.grad_accum_steps"] = amount * self.job.config.train.grad_accum_steps
         return changes
 
@@ -265,9 +305,9 @@ class Planner:
             return self._all_gpus(name, self._ddp(compress=compress), budget_s, accumulation)
 
         row = _most_that_fits(map(candidate, _AMOUNTS))
-        if row.powersgd["rank"] == 1 and self.can_accumulate:  # even the lowest rank may wait for the link
-            row = _most_that_fits(candidate(1, amount) for amount in _AMOUNTS)
-        return candidate(row.powersgd["rank"], round(row.batches / self._gpus), method)
+        if row.powersgd["rank"] == 1:  # even the lowest rank may wait for the link
+            row = _most_that_fits(candidate(1, amount) for amount in self.accumulations())
+        return candidate(row.powersgd["rank"], row.accumulation, method)
 
     def _timed_for_real_shapes(self, row: Row) -> Row:
         """Time a PowerSGD row with the real model's rank, and with the real job's share of uncompressed steps."""
@@ -304,17 +344,23 @@ class Planner:
 
     def _with_shortcut(self, row: Row) -> Row:
         """Let one process train on a synchronous row's global batch, or two if the row has a communication hook."""
-        run = with_values(self.job, row.settings).config
-        accumulation = run.train.grad_accum_steps // self.job.config.train.grad_accum_steps
-        if run.run.workers * accumulation > self.job.config.run.workers:  # a larger batch might not fit into memory
-            accumulation = 1
+        job, run, key = self.job.config, with_values(self.job, row.settings).config, self.traits.batch_key
+        # A larger batch than the job's might not fit into memory.
+        keeps_accumulation = self.traits.can_accumulate and run.run.workers * row.accumulation > job.run.workers
+        batches = run.run.workers * (1 if keeps_accumulation else row.accumulation)
+        steps = run.train.grad_accum_steps if keeps_accumulation else job.train.grad_accum_steps
+        shortcut = _timed_as(row.step_s) | row.shortcut | {"train.grad_accum_steps": steps}
         workers = 2 if row.settings["exchange"].get("compress") else 1
-        batch_size, remainder = divmod(getattr(run.data, "batch_size", 0) * run.run.workers * accumulation, workers)
-        if not self._can_pool or remainder or run.run.workers * run.train.replicate * accumulation <= 2:
-            return row
-        pooled = {"run.workers": workers, "train.replicate": 1, "data.batch_size": batch_size}
-        pooled["train.grad_accum_steps"] = run.train.grad_accum_steps // accumulation
-        return replace(row, shortcut=_timed_as(row.step_s) | row.shortcut | pooled)
+        batch_size, remainder = divmod(self._batch_size() * batches, workers)
+        if key and not remainder and batches * run.train.replicate > 2:
+            return replace(row, shortcut=shortcut | {"run.workers": workers, "train.replicate": 1, key: batch_size})
+        if row.accumulation == 1 or self.traits.can_accumulate:
+            # A simulated run would scale the model and its EMA alike, and count the EMA's batch statistics.
+            has_ema = self.flat.untrained and run.exchange.method != "none"
+            return replace(row, shortcut=_timed_as(row.step_s) | row.shortcut) if has_ema else row
+        # Workers whose gradients are averaged compute the same updates as the accumulation that the user would add.
+        exchange = self._ddp() if run.exchange.method == "none" else {}
+        return replace(row, shortcut=shortcut | exchange | {"run.workers": batches})
 
     def _predicted(self, method: str, settings: Settings, budget_s: float) -> Row:
         try:
@@ -331,7 +377,7 @@ class Planner:
             exchange = get_method_options(run)
             simulate = run.simulate or self.simulate
             if simulate.model_size:
-                simulate = simulate.model_copy(update={"model_shapes": self._real_shapes})
+                simulate = simulate.model_copy(update={"model_shapes": self._real_shapes} | self._timed_size(run))
             dry_run = DryRun(run, exchange, simulate, self.flat)
             if run.exchange.method == "none":  # each worker takes all its steps, so the slowest one counts
                 dry_run.compute(range(0, self.steps, 1 + self.steps // _MAX_SAMPLED_STEPS))
@@ -339,6 +385,21 @@ class Planner:
             else:
                 self._costs[key] = step_cost(dry_run, exchange)
         return self._costs[key]
+
+    def _timed_size(self, run: RunConfig) -> Settings:
+        """Return the size for DDP. PowerSGD takes all that the shapes leave of it for buffers, which it sends whole."""
+        if not isinstance(_hook_of(run), PowerSGDOptions):
+            return {"model_size": self._size_for_ddp(self.model_bytes)} if run.exchange.method == "fully_sync" else {}
+        vector, real, own = self.trained.vector, self._real_shapes, count_shapes(self.trained.parameters)
+        buffer_bytes = self.traits.buffer_bytes
+        if buffer_bytes is None:  # statistics grow with the number of channels
+            buffer_bytes = vector[self.trained.parameter_size :].nbytes * _total(real, 1) // _total(own, 1)
+        return {"model_size": self._size_for_ddp(_total(real, 2) * vector.itemsize + buffer_bytes)}
+
+
+def _total(shapes: dict[str, int], dimensions: int) -> int:
+    """Return the number of rows in all tensors, or with both dimensions that of elements."""
+    return sum(count * math.prod(map(int, shape.split("x")[:dimensions])) for shape, count in shapes.items())
 
 
 def _hook_of(run: RunConfig) -> object:

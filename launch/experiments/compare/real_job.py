@@ -7,8 +7,9 @@ from gosgd.configs.loader import LoadedConfig, validate, with_values
 from gosgd.configs.overrides import apply_override
 from gosgd.launch.experiments.compare.planner import FIRST_COMPRESSED_STEP, Planner, warmup_steps
 from gosgd.launch.experiments.compare.real_model import RealModel, build_real_model
-from gosgd.launch.experiments.compare.rows import LATE_POWERSGD, ONE_GPU, ONE_NODE, Row, duration_settings
+from gosgd.launch.experiments.compare.rows import LATE_POWERSGD, Row, duration_settings
 from gosgd.launch.experiments.sweep.combinations import Settings
+from gosgd.launch.experiments.sweep.evaluations import steps_from_epochs
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
@@ -39,8 +40,9 @@ def shrink(job: LoadedConfig[RunConfig], overrides: Sequence[str]) -> LoadedConf
                 f"--shrink: got a change of {key}, expected keys such as the model's size or train.steps, because the"
                 " trials have the real job's cluster and methods; put it before --shrink to change the real job"
             )
-    if job.config.train.steps and trial.config.train.steps:
-        return overridden(with_values(job, duration_settings(job.config, trial.config.train.steps)))
+    steps = trial.config.train.steps
+    if job.config.train.steps and (steps or job.config.loop is None):
+        return overridden(with_values(job, duration_settings(job.config, steps or steps_from_epochs(trial))))
     return trial
 
 
@@ -71,13 +73,27 @@ class RealJob:
                 " of its trainable weights, such as 500MB"
             ) from None
 
-    def timed(self, trial: LoadedConfig[RunConfig]) -> LoadedConfig[RunConfig]:
+    @property
+    def steps(self) -> int | None:
+        return self.model and self.model.steps
+
+    @property
+    def timed_model(self) -> RealModel | None:
+        """The model whose shapes the trials are timed for, unless that is their own or only its size is known."""
+        return None if self.is_stand_in(0) else self.model
+
+    def trial(self, overrides: Sequence[str]) -> LoadedConfig[RunConfig]:
         """Return the job of the trials, with the real model's size and shapes."""
+        job = self.job
+        if self.steps and job.config.loop is None:  # a built-in schedule counts steps, also in a job with epochs
+            job = with_values(job, {"train.epochs": None, "train.steps": self.steps})
+        trial = shrink(job, overrides)
         assert trial.config.simulate is not None
-        if self.model is None or self.is_stand_in(0):
+        if (model := self.timed_model) is None:
             return trial
-        size = trial.config.simulate.model_size or f"{max(_SMALLEST_SIZE, self.model.nbytes)}B"
-        return with_values(trial, {"simulate.model_size": size, "simulate.model_shapes": self.model.shapes})
+        nbytes = max(_SMALLEST_SIZE, model.nbytes + model.bytes_of(model.untrained))
+        size = trial.config.simulate.model_size or f"{nbytes}B"
+        return with_values(trial, {"simulate.model_size": size, "simulate.model_shapes": model.shapes})
 
     def is_stand_in(self, trained_bytes: int) -> bool:
         """Return whether the job is timed as a much larger model than it has, even without `--shrink`."""
@@ -100,6 +116,6 @@ class RealJob:
             elif "start_step" in compress:
                 compress["start_step"] = real.exchange.hook_options().start_step
             settings["exchange"] = settings["exchange"] | {"compress": compress}
-        nodes = 1 if row.method in (ONE_GPU, ONE_NODE) else planner.cluster.hosts
+        nodes = 1 if row.is_alone else planner.cluster.hosts
         layout = {"run.workers": settings.pop("run.workers", real.run.workers), "run.nodes": nodes}
         return settings | planner.optimizer_settings | layout

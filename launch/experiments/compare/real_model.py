@@ -6,11 +6,12 @@ job's file and the file for the answer.
 
 import contextlib
 import json
+import math
 import os
 import signal
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
@@ -26,15 +27,19 @@ from gosgd.configs.user_components import import_object
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.options import count_shapes
-from gosgd.launch.experiments.explain.planned_model import plan_model
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.launch.experiments.explain.planned_model import PlannedModel, plan_model
 from gosgd.launch.experiments.sweep.evaluations import steps_from_epochs
 from gosgd.launch.jobs.leading_imports import shared_libraries
 from gosgd.launch.jobs.load_config import read_run_config
+from gosgd.launch.jobs.prediction.placeholder_weights import placeholder_weights
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl, restore_python_path
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
+from gosgd.regularizers import Regularizer
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.loop.context import LoopContext
+from gosgd.trainers.loop.optimizers import untrained_modules
 from gosgd.trainers.loop.worker import Worker
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_object
 from gosgd.utils.errors import UserError, one_line
@@ -43,11 +48,38 @@ from gosgd.utils.secret_options import mask_remembered
 
 
 class RealModel(NamedTuple):
-    """The size and the `simulate.model_shapes` of the exchanged weights, and the job's steps if they are known."""
+    """The shapes of the exchanged tensors, as for `placeholder_weights`, and the job's steps if they are known."""
 
-    nbytes: int
-    shapes: dict[str, int]
+    trained: list[list[int]]
+    buffers: list[list[int]]
+    untrained: list[list[int]]
+    dtype: str
     steps: int | None
+
+    def weights(self) -> FlatParameters:
+        return placeholder_weights(self.trained, self.buffers, self.untrained, getattr(torch, self.dtype))
+
+    def bytes_of(self, shapes: list[list[int]]) -> int:
+        return int(sum(map(math.prod, shapes)) * getattr(torch, self.dtype).itemsize)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the model itself, which DDP exchanges."""
+        return self.bytes_of(self.trained + self.buffers)
+
+    @property
+    def shapes(self) -> dict[str, int]:
+        """The value of `simulate.model_shapes`."""
+        return count_shapes(self.weights().parameters)
+
+
+def plan_loop(job: RunConfig) -> PlannedModel:
+    """Return the weights that a loop exchanges, for `gosgd explain`."""
+    with ForkServer() as fork_server:
+        try:
+            return PlannedModel(build_real_model(job, fork_server).weights())
+        except UserError as error:
+            return PlannedModel(error=f"the loop's model cannot be built on the meta device: {error}")
 
 
 def build_real_model(job: RunConfig, fork_server: ForkServer) -> RealModel:
@@ -63,7 +95,7 @@ def build_real_model(job: RunConfig, fork_server: ForkServer) -> RealModel:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)  # also the DataLoader workers that a loop has started
         answer = read_json_object(answer_file)
-    if "shapes" not in answer:
+    if "trained" not in answer:
         raise UserError(answer.get("error") or f"its process {describe_exit(os.waitstatus_to_exitcode(status))}")
     return RealModel(**answer)
 
@@ -88,15 +120,15 @@ def _move_to_meta_device(module: nn.Module, name: str, parameter: nn.Parameter |
 
 
 class _Attached(BaseException):
-    """Leaves the user's function with its modules."""
+    """Leaves the user's function with its modules and its optimizers."""
 
 
 class _WorkerUntilAttach(Worker):
-    def attach(self, model: Any, *args: Any, **kwargs: Any) -> NoReturn:
-        raise _Attached(*tree_leaves(model))
+    def attach(self, model: Any, optimizer: Any, **kwargs: Any) -> NoReturn:
+        raise _Attached(tree_leaves(model), tree_leaves(optimizer))
 
 
-def _build_loop(run: RunConfig, folder: Path) -> tuple[nn.Module, int | None]:
+def _build_loop(run: RunConfig, folder: Path) -> RealModel:
     assert run.loop is not None
     # Workers would wait for each other to agree on the length of an epoch.
     in_steps = run.train.model_copy(update={"steps": run.train.steps or 1_000_000, "epochs": None})
@@ -108,11 +140,14 @@ def _build_loop(run: RunConfig, folder: Path) -> tuple[nn.Module, int | None]:
         import_object(run.loop.path)(_WorkerUntilAttach(context), **run.loop.options())
     except _Attached as attached:
         epoch_steps = context.batches[0].steps_per_epoch if context.batches else None
-        return nn.ModuleList(attached.args), run.train.steps or round((run.train.epochs or 0) * (epoch_steps or 0))
+        modules, optimizers = attached.args
+        models = nn.ModuleList(module for module in modules if not isinstance(module, Regularizer))
+        steps = run.train.steps or round((run.train.epochs or 0) * (epoch_steps or 0))
+        return _measure(nn.ModuleList(modules), steps, untrained_modules(models, optimizers).values())
     raise UserError("the loop's function has returned without worker.attach")
 
 
-def _build(job: LoadedConfig[RunConfig], folder: Path) -> tuple[nn.Module, int | None]:
+def _build(job: LoadedConfig[RunConfig], folder: Path) -> RealModel:
     run = job.config
     hook = register_module_parameter_registration_hook(_move_to_meta_device)  # type: ignore[arg-type]
     with hook, _StayOnMetaDevice():
@@ -121,16 +156,22 @@ def _build(job: LoadedConfig[RunConfig], folder: Path) -> tuple[nn.Module, int |
         planned = plan_model(run)
     if planned.module is None:
         raise UserError(planned.error)
-    return planned.module, run.train.steps or steps_from_epochs(job)
+    return _measure(planned.module, run.train.steps or steps_from_epochs(job))
 
 
-def _measure(model: nn.Module, steps: int | None) -> RealModel:
-    """Count what workers exchange: the trained parameters, in their widest dtype, and the persistent statistics."""
-    trained = [one for one in model.parameters() if one.requires_grad]
+def _measure(model: nn.Module, steps: int | None, untrained: Iterable[nn.Module] = ()) -> RealModel:
+    """List what workers exchange: the unfrozen parameters, in their widest dtype, and the persistent statistics."""
+    parameters: list[Tensor] = [one for one in model.parameters() if one.requires_grad]
     persistent = {id(one) for one in model.state_dict(keep_vars=True).values()}
     buffers = [one for one in model.buffers() if one.is_floating_point() and id(one) in persistent]
-    nbytes = sum(one.numel() for one in (*trained, *buffers)) * max(one.itemsize for one in trained)
-    return RealModel(nbytes, count_shapes(trained), steps or None)
+    untrained_ids = {id(one) for module in untrained for one in (*module.parameters(), *module.buffers())}
+    return RealModel(
+        [list(one.shape) for one in parameters if id(one) not in untrained_ids],
+        [list(one.shape) for one in buffers if id(one) not in untrained_ids],
+        [list(one.shape) for one in (*parameters, *buffers) if id(one) in untrained_ids],
+        str(max((one.dtype for one in parameters), key=lambda dtype: dtype.itemsize)).removeprefix("torch."),
+        steps or None,
+    )
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
@@ -139,7 +180,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     answer: dict[str, Any]
     try:
-        answer = _measure(*_build(read_run_config(str(job_file), []), job_file.parent))._asdict()
+        answer = _build(read_run_config(str(job_file), []), job_file.parent)._asdict()
     except Exception as error:
         answer = {"error": mask_remembered(one_line(describe_error(error)))}
     answer_file.write_text(json.dumps(answer))

@@ -3,7 +3,7 @@
 import math
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from gosgd.launch.experiments.compare.rows import BASELINES, Row
@@ -18,16 +18,22 @@ _NEGLIGIBLE_PROGRESS = 0.001
 _DEVIATIONS_OF_PROGRESS = 10
 _LEAST_PROGRESS = 0.02
 """A job has hardly learned if it removes less than this share of its error, or than that many standard deviations."""
+OUTRUN = "is not trained, because another baseline takes more steps with at least its batch size"
 
 
 @dataclass(frozen=True)
 class Result:
-    """A trained row. Without runs, its score and its seconds are None."""
+    """A trained row. Its score is that on test data, if there is any. Without runs, its score and seconds are None."""
 
     name: str
     row: Row
     outcome: Outcome
     metric: Metric
+
+    @property
+    def on_validation_data(self) -> Result:
+        """The row with the scores by which it may be chosen."""
+        return replace(self, metric=self.metric._replace(is_tested=False))
 
     @property
     def scores(self) -> list[float]:
@@ -53,8 +59,12 @@ class Result:
 
 
 def find_winner(results: Sequence[Result], initial_score: float | None) -> tuple[Result, list[Result]]:
-    """Return the best row, and those that tie with it. A baseline wins a tie, because nothing speaks for a change."""
-    ranked = sorted((result for result in results if result.score is not None), key=lambda result: result.cost)
+    """Return the best row on validation data, and those that tie with it.
+
+    A baseline wins a tie, because nothing speaks for a change.
+    """
+    by_name = {result.name: result for result in results if result.score is not None}
+    ranked = sorted((result.on_validation_data for result in by_name.values()), key=lambda result: result.cost)
     top = ranked[0]
     progress = 0.0 if initial_score is None else abs(initial_score - (top.score or 0.0))
 
@@ -66,11 +76,12 @@ def find_winner(results: Sequence[Result], initial_score: float | None) -> tuple
     ]
     simplest = (result for method in BASELINES for result in tied if result.row.method == method)
     winner = next(simplest, next((result for result in tied if result.row.is_baseline), top))
-    return winner, [result for result in tied if result is not winner]
+    return by_name[winner.name], [by_name[result.name] for result in tied if result is not winner]
 
 
-def has_hardly_learned(best: Result, initial_score: float | None) -> bool:
+def has_hardly_learned(results: Sequence[Result], initial_score: float | None) -> bool:
     """Return whether even the best row is so close to the untrained model that the rows' order means little."""
+    best = min((result.on_validation_data for result in results), key=lambda result: result.cost)
     if initial_score is None or best.score is None:
         return False
     progress = best.score - initial_score if best.metric.is_maximized else initial_score - best.score

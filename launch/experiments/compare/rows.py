@@ -17,6 +17,8 @@ ONE_GPU, ONE_NODE, NO_COMMUNICATION = "One GPU", "One node", "No communication"
 GOSGD, PERSYN, ASYNC_DILOCO = "GoSGD", "PerSyn", "Async DiLoCo"
 WITH_ACCUMULATION = {f"{name} (accumulation)": name for name in (ONE_GPU, ONE_NODE)}
 """The rows that spend a longer budget on a larger batch, and those that spend it on more steps."""
+WITH_FULL_BATCH = {f"{name} (full batch)": name for name in (ONE_GPU, ONE_NODE)}
+"""The rows that accumulate the job's global batch. Where that is faster than the network, they replace DDP's rows."""
 THIS_JOB = "this job"
 """How `--methods` selects the job's own `exchange`. Its row is named after the method."""
 DEFAULT = "default"
@@ -39,6 +41,7 @@ METHOD_NAMES = {
     "balanced_sync": "DDP (balanced)",
 }
 _POINTS_PER_CURVE = 10
+_CLEARLY_MORE_STEPS = 1.25
 
 
 def select_rows(methods: Sequence[str]) -> list[str]:
@@ -56,7 +59,7 @@ def select_rows(methods: Sequence[str]) -> list[str]:
     return list(dict.fromkeys(known[simplified(name)] for name in methods)) or [DEFAULT]
 
 
-def duration_settings(job: RunConfig, steps: int) -> Settings:
+def duration_settings(job: RunConfig, steps: int, scales_schedule: bool = True) -> Settings:
     """Return the settings with which a job takes these steps, and its schedule and evaluations shrink in proportion."""
     scale = steps / (job.train.steps or steps)
     interval = max(1, round(job.run.eval_every * scale) if job.train.monitor else steps // _POINTS_PER_CURVE)
@@ -65,7 +68,7 @@ def duration_settings(job: RunConfig, steps: int) -> Settings:
         "run.eval_every": interval,
         "run.log_every": min(job.run.log_every, interval),
     }
-    if isinstance(schedule := getattr(job.optimizer, "schedule", None), ScheduleConfig):
+    if scales_schedule and isinstance(schedule := getattr(job.optimizer, "schedule", None), ScheduleConfig):
         for key in ("warmup", "every", "milestones"):
             given = getattr(schedule, key, None)
             values = given if isinstance(given, list) else [given]
@@ -83,6 +86,7 @@ class Row:
         method: the name of its row at equal time.
         settings: how the job would run on the cluster.
         batches: a baseline's batch per step, in multiples of one GPU's in the job; 0 for other rows.
+        accumulation: how many of the job's steps each GPU computes for one update.
         shortcut: settings that compute the same updates, but take their time from the prediction.
         sent_bytes: a node's predicted bytes to other nodes per step, which a run with a `shortcut` does not count.
         same_rank_share: the share of its time that PowerSGD needs if the wider real model gets no higher rank.
@@ -95,6 +99,7 @@ class Row:
     warmup_s: float = 0.0
     max_steps: float = math.inf
     batches: float = 0
+    accumulation: int = 1
     shortcut: Settings = field(default_factory=dict)
     sent_bytes: float = 0.0
     same_rank_share: float = 1.0
@@ -113,6 +118,11 @@ class Row:
         return self.batches > 0
 
     @property
+    def is_alone(self) -> bool:
+        """Whether the row uses only one GPU or one node."""
+        return self.method.startswith((ONE_GPU, ONE_NODE))
+
+    @property
     def is_control(self) -> bool:
         return self.settings["exchange"]["method"] == "none" and not self.is_baseline
 
@@ -125,6 +135,10 @@ class Row:
     def covers(self, other: Row) -> bool:
         """Return whether this baseline has exact gradients, and at least the other's steps and batch size."""
         return not self.powersgd and self.steps >= other.steps and self.batches >= other.batches
+
+    def outruns(self, other: Row) -> bool:
+        """Return whether the other baseline cannot win, nor even tie as the simpler one."""
+        return other.is_baseline and self.covers(other) and self.steps >= _CLEARLY_MORE_STEPS * other.steps
 
     def measured(self, seconds: float) -> Row:
         """Return the row with the step time of a run that has taken these seconds."""

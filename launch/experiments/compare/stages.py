@@ -1,22 +1,20 @@
 """Trains the rows of a comparison within their budgets, and chooses the optimizer that they share."""
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 
 from gosgd.configs.loader import with_values
 from gosgd.launch.errors import print_message
 from gosgd.launch.experiments.compare.probe import JobProbe
-from gosgd.launch.experiments.compare.results import Result, find_winner
+from gosgd.launch.experiments.compare.results import OUTRUN, Result, find_winner
 from gosgd.launch.experiments.compare.rows import ONE_GPU, Row
-from gosgd.launch.experiments.compare.study import Study
+from gosgd.launch.experiments.compare.study import Interrupted, Outcome, Study
 from gosgd.launch.experiments.sweep.combinations import Settings
-from gosgd.launch.experiments.sweep.progress import work_of
 
 TIME_TOLERANCE = 0.05
 """A row is trained again with other steps if its time misses the budget by this fraction."""
 _MAX_CORRECTIONS = 2
-_LONGER_JOBS = 1
-"""An estimate of the work of the baselines' longer runs, in multiples of the job's."""
 _ORTHOGONALIZED = {"train.orthogonalize": True}
 
 
@@ -26,13 +24,17 @@ class Stages:
     def __init__(self, study: Study, found: JobProbe) -> None:
         self.study, self.planner, self._found = study, found.planner, found
         self.runs_per_row = study.seeds + (math.prod(map(len, study.grid.values.values())) if study.grid.values else 0)
-        study.later_work = _LONGER_JOBS * self.runs_per_row * work_of(study.job.config)
         self._trained: dict[str, Result] = {}
+
+    @property
+    def finished(self) -> list[Result]:
+        """The rows that have a score so far."""
+        return list({result.name: result for result in self._trained.values() if result.score is not None}.values())
 
     def choose_optimizer(self) -> list[Result]:
         """Give all rows `train.orthogonalize` if it clearly helps one GPU. Return the trials without and with it."""
         run, planner = self.planner.job.config, self.planner
-        has_hidden_layer = sum(parameter.ndim > 1 for parameter in planner.flat.parameters) > 1
+        has_hidden_layer = sum(parameter.ndim > 1 for parameter in planner.trained.parameters) > 1
         is_decided = "orthogonalize" in run.train.model_fields_set or "train.orthogonalize" in self.study.grid.values
         is_decided |= self.study.has_earlier_runs  # they keep the optimizer with which they began
         if is_decided or getattr(run.optimizer, "name", None) == "muon" or not has_hidden_layer:
@@ -49,6 +51,20 @@ class Stages:
             planner.optimizer_settings = _ORTHOGONALIZED
         return [plain, other]
 
+    def train_for_equal_time(self, rows: Sequence[Row], named: Sequence[str]) -> list[Result]:
+        """Train the rows, except the baselines that cannot win and that the user has not `named`."""
+
+        def is_outrun(row: Row, others: Sequence[Row]) -> bool:
+            return row.method not in named and any(other.outruns(row) for other in others)
+
+        results = self.train({row.method: row for row in rows if not is_outrun(row, rows)})
+        scored = [result.row for result in results if result.score is not None]
+        postponed = [row for row in rows if is_outrun(row, rows)]
+        results += self.train({row.method: row for row in postponed if not is_outrun(row, scored)})
+        dropped = (row for row in postponed if is_outrun(row, scored))
+        results += [Result(row.method, row, Outcome(problem=OUTRUN), self._found.metric) for row in dropped]
+        return list({result.name: result for result in results}.values())
+
     def train(self, rows: dict[str, Row]) -> list[Result]:
         """Train rows, and repeat with other steps those whose step time was predicted badly.
 
@@ -57,11 +73,19 @@ class Stages:
         keys = {name: self._key(row) for name, row in rows.items()}
         names = {key: name for name, key in reversed(keys.items()) if key not in self._trained}
         pending = {name: row for name, row in rows.items() if name in names.values()}
-        for _ in range(1 + _MAX_CORRECTIONS):
-            outcomes = self.study.train({name: self.planner.variant(row) for name, row in pending.items()})
-            results = [Result(name, row, outcomes[name], self._found.metric) for name, row in pending.items()]
+
+        def record(outcomes: dict[str, Outcome]) -> list[Result]:
+            results = [Result(name, pending[name], one, self._found.metric) for name, one in outcomes.items()]
             for result in results:
                 self._trained[keys[result.name]] = self._trained[self._key(result.row)] = result
+            return results
+
+        for _ in range(1 + _MAX_CORRECTIONS):
+            try:
+                results = record(self.study.train({name: self.planner.variant(row) for name, row in pending.items()}))
+            except Interrupted as stop:
+                record(stop.outcomes)
+                raise
             if not (pending := {result.name: row for result in results if (row := self._corrected(result))}):
                 break
         return [self._trained[key] for key in keys.values()]

@@ -9,13 +9,14 @@ from typing import Any, NamedTuple
 from gosgd.configs.loader import LoadedConfig, dump_settings, with_values
 from gosgd.configs.secret_store import conceal, write_config
 from gosgd.configs.yaml_document import parse
-from gosgd.launch.errors import DONE, print_message
+from gosgd.launch.errors import DONE
 from gosgd.launch.experiments.report.run_reader import RunData
 from gosgd.launch.experiments.sweep import command
 from gosgd.launch.experiments.sweep.checks import CheckedRun, check_runs
 from gosgd.launch.experiments.sweep.combinations import Combination, Settings, check_tuning_of_loop, combinations
 from gosgd.launch.experiments.sweep.comparison import read_runs
 from gosgd.launch.experiments.sweep.folder import SweepEntry, SweepFolder
+from gosgd.launch.experiments.sweep.progress import work_of
 from gosgd.launch.experiments.sweep.runs import State
 from gosgd.launch.experiments.sweep.scheduler import Scheduler
 from gosgd.launch.experiments.sweep.values import parse_axis
@@ -92,12 +93,22 @@ class Outcome(NamedTuple):
     has_failed: bool = False
 
 
+class Interrupted(SystemExit):
+    """A signal has stopped the runs. `outcomes` has the variants of the current stage that had finished."""
+
+    def __init__(self, exit_code: int, entries: Sequence[SweepEntry] = ()) -> None:
+        super().__init__(exit_code)
+        self.entries = entries
+        self.outcomes: dict[str, Outcome] = {}
+
+
 @dataclass
 class Study:
     """A sweep whose variants are added one stage after another. The sweep reuses the runs that it already has.
 
     Attributes:
-        later_work: the expected `work_of` the stages that follow, for the remaining time.
+        later_work: the most `work_of` the stages that may follow, for the remaining time.
+        split: the settings that make all variants evaluate on validation data, if the job has any.
         grids: the `tune` section of each variant that has its own.
         has_trials: False if each variant takes the first point of its grid without a search.
         digests: those of the user's code and data files, which all runs must share.
@@ -110,24 +121,37 @@ class Study:
     seeds: int = 1
     grid: Grid = field(default_factory=lambda: Grid({}))
     later_work: float = 0
+    split: Settings = field(default_factory=dict)
     printed_lines: set[str] = field(default_factory=set)
     variants: dict[str, Settings] = field(default_factory=dict)
     grids: dict[str, dict[str, list[Any]]] = field(default_factory=dict)
     has_trials: bool = True
     digests: dict[str, str] = field(default_factory=dict)
 
+    def began_before(self, version: int) -> bool:
+        """Return whether the comparison has runs that are older than this version of the run directory."""
+        return any(run.has_begun and run.directory.first_version() < version for run in self.folder.runs())
+
     @property
     def has_earlier_runs(self) -> bool:
         """Whether the comparison began before it chose an optimizer and named its held-out split."""
-        return any(run.has_begun and run.directory.first_version() < _PRESENT_RULES_SINCE for run in self.folder.runs())
+        return self.began_before(_PRESENT_RULES_SINCE)
 
     def train(self, variants: dict[str, Settings]) -> dict[str, Outcome]:
         """Add or replace variants, and tune and train them. Those that the sweep would reject are not added."""
-        rejected = {name: reason for name, one in variants.items() if (reason := self._why_not(name, one))}
+        rejected = {name: reason for name, one in variants.items() if (reason := self._why_not(name, self.split | one))}
         names = [name for name in variants if name not in rejected]
-        entries = self.run(names) if names else []
+        try:
+            outcomes = self._outcomes(names, self.run(names) if names else [])
+        except Interrupted as stop:
+            stop.outcomes = {name: one for name, one in self._outcomes(names, stop.entries).items() if one.runs}
+            raise
+        outcomes |= {name: Outcome(problem=f"cannot run: {reason}") for name, reason in rejected.items()}
+        return {name: outcomes[name] for name in variants}
+
+    def _outcomes(self, names: Sequence[str], entries: Sequence[SweepEntry]) -> dict[str, Outcome]:
         runs = read_runs([self.folder.path]) if entries else []
-        outcomes = {name: Outcome(problem=f"cannot run: {reason}") for name, reason in rejected.items()}
+        outcomes = {}
         for name in names:
             own = [entry for entry in entries if entry.combination.variant == name]
             failed = next((entry.run for entry in own if not entry.run.state().is_final), None)
@@ -140,7 +164,7 @@ class Study:
                 outcomes[name] = Outcome(problem=DIVERGED)
             else:
                 outcomes[name] = Outcome([run for run in runs if run.variant == name], own)
-        return {name: outcomes[name] for name in variants}
+        return outcomes
 
     def pilot(self, name: str, settings: Settings, tuned: Settings) -> Outcome:
         """Train a variant's first seed with given values, without adding it. `train` reuses the run if they win."""
@@ -158,8 +182,7 @@ class Study:
             return DONE
 
         if exit_code := command.train_selected(self.folder, selected, self._check, self._train, False, collect):
-            print_message("run the same command again to continue the comparison")
-            raise SystemExit(exit_code)
+            raise Interrupted(exit_code, entries)
         return entries
 
     def narrow_grid(self, name: str, earlier: Outcome) -> None:
@@ -176,7 +199,7 @@ class Study:
             self.folder.tuning_failures = []
             tuned = command.tune(self.folder, self._plan(names), self._check, self._train, dry_run=False)
             if isinstance(tuned, int):
-                raise SystemExit(tuned)
+                raise Interrupted(tuned)
             selected = tuned
             if extensions == _MAX_EXTENSIONS or not self._extend_grids(selected):
                 break
@@ -213,7 +236,7 @@ class Study:
         study["run"].pop("dir", None)
         if self.grid.values:
             study["tune"] = {"seed": [(seed + _TRIAL_SEED_OFFSET) % 2**31], **self.grid.values}
-        elif not self.has_earlier_runs:
+        elif not self.split and not self.has_earlier_runs:
             study |= _explicit_split(self.job.config)
         study["sweep"] = {"seed": [seed + index for index in range(self.seeds)]}
         study["variants"] = {
@@ -236,8 +259,12 @@ class Study:
                 " rows; run the same command again to compare the new version"
             )
 
-    def _train(self, _: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
-        stop_signal = self.scheduler.train(runs, len(entries), self.later_work)
+    def _train(self, folder: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
+        later_work = self.later_work
+        if folder is not self.folder:  # the tuning trials, after which each variant trains with its seeds
+            works = {entry.combination.variant: work_of(entry.loaded.config) for entry in entries}
+            later_work += self.seeds * sum(works.values())
+        stop_signal = self.scheduler.train(runs, len(entries), later_work)
         for checked in runs:  # an edit may have been undone since
             self._check_files(checked.run.files())
         return stop_signal

@@ -1,6 +1,5 @@
 """Words the answer of a comparison, with everything that qualifies it."""
 
-import itertools
 import math
 import shlex
 from collections.abc import Iterator, Sequence
@@ -9,27 +8,23 @@ from pathlib import Path
 from statistics import fmean
 
 from gosgd.configs.loader import dump_value, flatten
-from gosgd.configs.user_components import import_callable, signature
 from gosgd.launch.experiments.compare.planner import Planner
 from gosgd.launch.experiments.compare.probe import JobProbe, global_batch
 from gosgd.launch.experiments.compare.real_job import RealJob
-from gosgd.launch.experiments.compare.results import Result, SpeedUp
+from gosgd.launch.experiments.compare.results import OUTRUN, Result, SpeedUp
 from gosgd.launch.experiments.compare.rows import DDP, DDP_BF16, NO_COMMUNICATION, ONE_GPU, ONE_NODE
 from gosgd.launch.experiments.report.groups import group_runs
 from gosgd.launch.experiments.report.notes import optimizer_notes
 from gosgd.launch.experiments.report.run_reader import RunData
 from gosgd.launch.experiments.report.simulated_cluster import describe_cluster
-from gosgd.launch.experiments.report.verdict import ComparisonVerdict, VerdictRow, format_range, round_down
-from gosgd.launch.experiments.sweep.combinations import Settings
+from gosgd.launch.experiments.report.verdict import ComparisonVerdict, RowTable, VerdictRow, format_range, round_down
+from gosgd.launch.experiments.sweep.combinations import Settings, takes_held_out
 from gosgd.launch.output import metric_format, number
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import join_with_and
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.durations import format_duration
 
-_OTHER_SCHEDULE = 0.3
-"""Schedules differ if their learning rates, as fractions of the highest, are this far apart."""
-_MIN_RATES = 7
 _RATE_KEYS = (".lr", "_lr", ".learning_rate")
 
 
@@ -40,6 +35,7 @@ class Findings:
     Attributes:
         optimizer_trials: one GPU without and with `train.orthogonalize`, if that was tried.
         is_complete: whether all baselines were trained, rather than those of `--methods`.
+        schedule_problem: the answer if a row has not run through the job's whole schedule.
     """
 
     probe: JobProbe
@@ -52,6 +48,7 @@ class Findings:
     is_complete: bool
     longer: Sequence[Result] = ()
     speedup: SpeedUp | None = None
+    schedule_problem: str = ""
 
     @property
     def planner(self) -> Planner:
@@ -63,13 +60,33 @@ class Findings:
 
     @property
     def is_stand_in(self) -> bool:
-        return self.real.is_stand_in(self.planner.flat.vector.nbytes)
+        return self.real.is_stand_in(self.planner.trained.vector.nbytes)
+
+    @property
+    def is_valid(self) -> bool:
+        return self.has_learned and not self.schedule_problem
+
+    @property
+    def equal_on_test_data(self) -> Result | None:
+        """A baseline that has lost on validation data, but reaches the winner's test score in the same time."""
+        baselines = (result for result in self.results if result.row.is_baseline)
+        return next((result for result in baselines if result.cost <= self.winner.cost), None)
 
     @property
     def has_tuned_rate(self) -> bool:
         """Whether a learning rate was tuned. If a loop names its own differently, any of its options may be that."""
         rates = _learning_rates(self.planner.job.config)
         return any(key in rates or key.endswith(_RATE_KEYS) or not rates for key in self.tuned)
+
+
+def make_table(found: JobProbe, results: Sequence[Result], longer: Sequence[Result]) -> RowTable:
+    return RowTable(
+        metric=found.metric.name,
+        higher_is_better=found.metric.is_maximized,
+        budget_seconds=found.planner.budget_s,
+        rows=[_record(result, found.planner) for result in results if result.score is not None],
+        longer_rows=[_record(result, found.planner) for result in longer if result.score is not None],
+    )
 
 
 def make_verdict(findings: Findings, job_file: Path) -> ComparisonVerdict:
@@ -79,18 +96,15 @@ def make_verdict(findings: Findings, job_file: Path) -> ComparisonVerdict:
         settings |= findings.tuned
     results = [*findings.results, *findings.longer]
     return ComparisonVerdict(
+        **dict(make_table(findings.probe, findings.results, findings.longer)),
         best=winner.name,
         baseline=speedup.first.name if speedup and speedup.first else None,
         speedup_range=speedup and (speedup.low, speedup.high),
         provisional=not findings.has_tuned_rate,
         ties=[result.name for result in findings.tied],
-        metric=winner.metric.name,
-        higher_is_better=winner.metric.is_maximized,
-        budget_seconds=planner.budget_s,
-        rows=[_record(result, planner) for result in findings.results if result.score is not None],
-        longer_rows=[_record(result, planner) for result in findings.longer if result.score is not None],
         left_out={result.name: result.outcome.problem for result in results if result.score is None},
         orthogonalize=bool(planner.optimizer_settings) or planner.job.config.train.orthogonalize,
+        chosen_on_validation_data=not findings.probe.why_no_validation,
         settings=settings,
         text=[*_lines(findings), *_how_to_train(findings, settings, job_file)],
     )
@@ -112,6 +126,7 @@ def _record(result: Result, planner: Planner) -> VerdictRow:
         bytes_sent=row.sent_bytes * row.steps if row.shortcut else measured,
         score=result.score,
         scores=result.scores,
+        validation_score=result.on_validation_data.score if result.metric.is_tested else None,
         tuned=runs[0].tuning.values,
         tuned_at_edge=list(runs[0].tuning.edges),
         same_rank_seconds=row.same_rank_share * result.seconds if row.same_rank_share < 1 else None,
@@ -136,7 +151,7 @@ def _bytes_between_nodes(run: RunData) -> float | None:
 
 def _describe_settings(result: Result, planner: Planner) -> str:
     """Return a row's options, with PowerSGD's rank in the real model."""
-    row, run = result.row, planner.job.config
+    row = result.row
     options = flatten(row.settings["exchange"])
     if row.powersgd:
         options["compress.rank"] = planner.real_rank(row.powersgd["rank"])
@@ -145,10 +160,7 @@ def _describe_settings(result: Result, planner: Planner) -> str:
         for key, value in options.items()
         if key not in ("method", "find_unused_parameters") and value not in ("powersgd", False, None)
     ]
-    accumulation = row.settings.get("train.grad_accum_steps", 0) // run.train.grad_accum_steps
-    if row.shortcut and not planner.can_accumulate and "run.workers" in row.shortcut:
-        accumulation = row.shortcut["run.workers"] // row.settings.get("run.workers", run.run.workers)
-    return ", ".join([*words, *([f"{accumulation} batches per step"] if accumulation > 1 else [])])
+    return ", ".join([*words, *([f"{row.accumulation} batches per step"] if row.accumulation > 1 else [])])
 
 
 def _score(result: Result) -> str:
@@ -166,18 +178,19 @@ def _lines(findings: Findings) -> Iterator[str]:
     trained = [result for result in findings.results if result.score is not None]
     run = planner.job.config
     config = flatten(run.model_dump(mode="json"))
-    if findings.real.model and not findings.is_stand_in:
-        config["simulate.model_size"] = size(planner.real_bytes)
+    if planner.simulate.model_size and (planner.flat.untrained or findings.real.timed_model):
+        config["simulate.model_size"] = size(planner.model_bytes)
     yield f"{run.run.workers} workers, {describe_cluster(config)}; {format_duration(planner.budget_s)} for each method"
     yield _answer(findings)
     yield from _optimizer_line(findings)
+    yield _split_line(findings)
     reason = "the task is too easy or too short, or the link too slow, to show a benefit of training together"
-    for result in (winner, *tied) if findings.has_learned else ():
+    for result in (winner, *tied) if findings.is_valid else ():
         verb = "ties" if tied else "wins"
         if result.row.is_control:
             yield f"A control {verb} ({result.name}): {reason}."
             break
-        if result.row.method in (ONE_GPU, ONE_NODE):
+        if result.row.is_alone:
             yield f"{result.name} {verb} without the rest of the cluster: {reason}."
             break
     exact = [result for result in (*trained, *findings.longer) if result.row.method in (DDP, DDP_BF16)]
@@ -186,29 +199,42 @@ def _lines(findings: Findings) -> Iterator[str]:
     ):
         yield "DDP is behind even after as many steps, so the optimizer or its learning rate contributes to this lead."
     for result in (*findings.results, *findings.longer):
-        if result.score is None:
+        if result.score is None and result.outcome.problem != OUTRUN:
             yield f"{result.name} {result.outcome.problem or 'has no finite score'}"
+    if outrun := [result.name for result in findings.results if result.outcome.problem == OUTRUN]:
+        names = join_with_and(outrun)
+        yield f"{names} cannot win, because another baseline takes more steps with at least the same batch size."
     groups = group_runs([one for result in trained for one in result.outcome.runs])
     for note in (
         *_baseline_notes(findings),
-        *_schedule_notes([*trained, *findings.longer]),
         *optimizer_notes(groups),
         *_differences(trained, planner),
         *findings.probe.notes,
     ):
         yield f"{note[0].upper()}{note[1:]}."
-    own_size = size(planner.flat.vector.nbytes)
+    own_size = size(planner.trained.vector.nbytes)
     timed = f"Transfers are timed for the trained model's {own_size}; for a larger job, pass that one with --shrink."
     if planner.simulate.model_bytes:
-        timed = f"The trained model has {own_size}, and is timed as {size(planner.simulate.model_bytes)}."
+        timed = f"The trained model has {own_size}, and is timed as {size(planner.model_bytes)}."
+    if planner.flat.untrained:
+        extra = size(planner.real_bytes - planner.model_bytes)
+        timed += f" The methods other than DDP also send {extra} of modules that no optimizer trains, such as an EMA."
     yield f"{timed} Compression, start-up and the final average take no simulated time."
     yield from _next_steps(findings, trained)
 
 
 def _answer(findings: Findings) -> str:
     winner, name = findings.winner, findings.winner.metric.name
-    score = f"{'an' if name[0] in 'aeiou' else 'a'} {name} of {_score(winner)}"
+    if findings.schedule_problem:
+        return findings.schedule_problem
+
+    def with_score(result: Result) -> str:
+        words = f"test {name}" if result.metric.is_tested else name
+        return f"{'an' if words[0] in 'aeiou' else 'a'} {words} of {_score(result)}"
+
+    score = with_score(winner)
     if not findings.has_learned:
+        score = with_score(winner.on_validation_data)
         initial = number(findings.probe.initial_score, metric_format(name))
         return (
             f"The job has hardly learned, so there is no speed-up: {winner.name} ends with {score}, and began with"
@@ -220,6 +246,10 @@ def _answer(findings: Findings) -> str:
         text = f"{winner.name}, with {score}, ties with {others} within the noise."
     if winner.row.is_baseline:
         return f"{text} No other method clearly beats a baseline here, so use {_in_sentence(winner.name)}."
+    if equal := findings.equal_on_test_data:
+        return (
+            f"{text} But {_in_sentence(equal.name)} has {with_score(equal)} in the same time, so there is no speed-up."
+        )
     if findings.speedup is None:
         return f"{text} No baseline has a result, so there is no speed-up."
     low, high, first = findings.speedup
@@ -232,15 +262,26 @@ def _answer(findings: Findings) -> str:
     return text if round_down(low) > 1 else f"{text} So a speed-up is not established."
 
 
+def _split_line(findings: Findings) -> str:
+    if reason := findings.probe.why_no_validation:
+        return f"The winner is chosen on the data that scores it, which flatters it, because {reason}."
+    if not findings.winner.metric.is_tested:
+        return (
+            "The winner is chosen and scored on validation data, which flatters it, because the job has no test score."
+        )
+    return "All choices are made on validation data. The scores and the speed-up are measured on test data."
+
+
 def _optimizer_line(findings: Findings) -> Iterator[str]:
     if not findings.optimizer_trials:
         return
-    plain, other = findings.optimizer_trials
+    plain, other = (result.on_validation_data for result in findings.optimizer_trials)
     if other.score is None:
         yield f"No row has train.orthogonalize, because its trial {other.outcome.problem or 'has no finite score'}"
         return
     before = plain.outcome.problem or _score(plain)
-    change = f"it changes the {other.metric.name} of one GPU from {before} to {_score(other)}"
+    split = "" if findings.probe.why_no_validation else "validation "
+    change = f"it changes the {split}{other.metric.name} of one GPU from {before} to {_score(other)}"
     if findings.planner.optimizer_settings:
         yield f"Every row has train.orthogonalize, because {change}. That gain is not part of the speed-up."
     else:
@@ -251,10 +292,11 @@ def _baseline_notes(findings: Findings) -> Iterator[str]:
     planner = findings.planner
     if findings.speedup and not findings.is_complete:
         yield "only the baselines in --methods were trained, and another one may be faster"
-    if planner.job.config.loop and planner.cluster.has_slow_link:
+    if planner.job.config.loop and planner.cluster.has_slow_link and not planner.traits.can_accumulate:
+        most = planner.accumulations()[-1]
         yield (
-            "DDP has no row with accumulation, because gosgd cannot accumulate gradients for a loop; to try it,"
-            " accumulate in the loop with worker.no_sync(), and raise --step-time to match"
+            "the loop does not use worker.micro_batches(), so DDP is tried "
+            + (f"with at most {most} batches per step" if most > 1 else "without gradient accumulation")
         )
     results = [*findings.results, *findings.longer]
     if any(result.row.same_rank_share < 1 for result in results):
@@ -274,41 +316,8 @@ def _differences(results: Sequence[Result], planner: Planner) -> Iterator[str]:
     replicate = planner.job.config.train.replicate
     if merged := [result.name for result in results if result.row.settings.get("train.replicate", 1) > replicate]:
         yield f"each node is one worker for {join_with_and(merged)}"
-    if any("data.batch_size" in result.row.shortcut for result in results):
+    if any(planner.traits.batch_key in result.row.shortcut for result in results):
         yield "one or two processes compute the updates of a synchronous baseline, and are timed as its cluster"
-    if results[0].metric.is_monitored and not results[0].outcome.runs[0].tuning.values:
-        yield "without --tune, each row's best checkpoint is selected on the data that scores it"
-
-
-def _schedule_notes(results: Sequence[Result]) -> Iterator[str]:
-    """Name the rows that end in their warm-up, and those whose learning rates decay differently after it."""
-    decays, in_warmup = {}, []
-    for result in results:
-        lines = result.outcome.runs[0].workers[0] if result.outcome.runs else []
-        # A line has the rate of the step that it follows, which matters in a row of few steps.
-        rates = [(line["job_step"] - 1, line["learning_rate"]) for line in lines if line.get("learning_rate")]
-        rising = sum(1 for _ in itertools.takewhile(lambda pair: pair[0][1] < pair[1][1], itertools.pairwise(rates)))
-        if 0 < rising == len(rates) - 1:
-            in_warmup.append(result.name)
-        elif len(rates) - rising >= _MIN_RATES:
-            decays[result.name] = result.row.steps, rates[rising][0] if rising else 0, dict(rates[rising:])
-    if in_warmup:
-        yield (
-            f"the learning rate is still rising at the end of {join_with_and(in_warmup)} (make the warm-up a fraction"
-            " of worker.total_steps)"
-        )
-    for progress, when in ((1.0, "at the end"), (0.5, "halfway")):
-        shares = {}
-        for name, (steps, start, by_step) in decays.items():
-            _, step = min((abs(step - start - progress * (steps - start)), step) for step in by_step)
-            shares[name] = by_step[step] / max(by_step.values())
-        if shares and max(shares.values()) - min(shares.values()) > _OTHER_SCHEDULE:
-            high, low = max(shares, key=shares.__getitem__), min(shares, key=shares.__getitem__)
-            yield (
-                f"the schedule does not follow total_steps: {when}, the learning rate is {shares[high]:.0%} of its peak"
-                f" for {high} and {shares[low]:.0%} for {low} (derive it from worker.total_steps)"
-            )
-            return
 
 
 def _learning_rates(run: RunConfig) -> dict[str, float]:
@@ -324,8 +333,8 @@ def _next_steps(findings: Findings, results: Sequence[Result]) -> Iterator[str]:
     if not findings.has_tuned_rate:
         grids = (f"{key}={lr / 2:g},{lr:g},{2 * lr:g}" for key, lr in _learning_rates(run).items())
         missing["learning rate not tuned"] = f"--tune {next(grids, 'KEY=a,b,c')}"
-        if run.loop and "held_out" not in signature(import_callable("loop", run.loop.path)).parameters:
-            missing["learning rate not tuned"] += ' (first give the loop an argument held_out: "validation" or "test")'
+        if run.loop and not takes_held_out(run.loop.path):
+            missing["learning rate not tuned"] += " (which needs the argument held_out)"
     if missing:
         yield f"{', '.join(missing).capitalize()}: add {' '.join(missing.values())}"
     if edges := [result.name for result in results if result.outcome.runs[0].tuning.edges]:
@@ -339,7 +348,7 @@ def _how_to_train(findings: Findings, settings: Settings, job_file: Path) -> Ite
             f"{winner.name} was tuned to {_as_overrides(findings.tuned)} in the trials. The real job keeps its own,"
             " because the best values depend on the model's size and the duration."
         )
-    if not findings.has_learned:
+    if not findings.is_valid:
         return
     run = findings.planner.job.config
     gpus, batches = run.run.workers * run.train.replicate, winner.row.batches
@@ -348,13 +357,15 @@ def _how_to_train(findings: Findings, settings: Settings, job_file: Path) -> Ite
         if batches > gpus:
             change = f"divide train.steps by {batches / gpus:.3g}"
         yield f"The winner's global batch differs from the job's, so {change} to draw as many samples."
+    if winner.row.accumulation > 1 and run.loop and not findings.planner.traits.can_accumulate:
+        yield "The winner accumulates gradients, so put the loop's backward pass into worker.micro_batches()."
     if findings.is_stand_in:
         untuned = {key: value for key, value in settings.items() if key not in findings.tuned}
         if "data.batch_size" in untuned:  # the real job has its own
             factor = untuned.pop("data.batch_size") // findings.real.job.config.data.batch_size
             yield f"Multiply the real job's data.batch_size by {factor}, so that each GPU keeps its batch."
         yield f"This job stands in for a larger one, to which you add: {_as_overrides(untuned)}"
-    elif winner.row.method in (ONE_GPU, NO_COMMUNICATION):
+    elif winner.row.method.startswith((ONE_GPU, NO_COMMUNICATION)):
         yield f"To train it: gosgd train {path}"
     else:
         yield f"To train it: gosgd launch slurm {path}"

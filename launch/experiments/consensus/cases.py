@@ -24,6 +24,7 @@ from gosgd.gossip.rules.execution.loading import intended_method, is_rule_spec
 from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.schedules import sources
 from gosgd.gossip.schedules.graphs import GRAPH_NAMES
+from gosgd.launch.experiments.consensus.host_traffic import messages_between_hosts
 from gosgd.utils.errors import UserError, suggestion
 
 
@@ -57,6 +58,7 @@ class Case:
     config: MethodConfig
     messages: float | None  # expected model copies sent per worker and step; None if user-defined code decides that
     custom_code: str = ""  # name of a custom class that cannot be simulated and must run on real processes
+    between_hosts: float | None = None  # the part of `messages` that leaves a host; None without `--hosts`
 
     def note(self) -> str:
         """Return a table footnote that says whether user-defined code was run or simulated; "" if there is none."""
@@ -97,7 +99,10 @@ def build_cases(args: argparse.Namespace) -> list[Case]:
             if not custom_code and isinstance(config, GoSGDConfig) and (compression := config.message_compression()):
                 custom_code = f"the compressor {compression.name}"
             message_rate = None if custom_code else messages(config.exchanges(args.workers), args.workers)
-            all_cases.append(Case(name, variant.method, rho, config, message_rate, custom_code))
+            remote = (
+                messages_between_hosts(config, args.workers, args.hosts) if args.hosts and not custom_code else None
+            )
+            all_cases.append(Case(name, variant.method, rho, config, message_rate, custom_code, remote))
     if args.alpha is not None and not any(_has_elastic_alpha(type(case.config)) for case in all_cases):
         raise UserError(
             f"--alpha {args.alpha:g} applies only to easgd, but --methods has {', '.join(names)}; add easgd or remove"

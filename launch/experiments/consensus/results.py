@@ -57,6 +57,7 @@ def _curve_as_dict(curve: Curve, settings: ConsensusSimConfig, repeats: int) -> 
         "repeats": repeats,
         "slow": settings.slow,
         "messages": curve.reported_messages,
+        "messages_between_hosts": curve.case.between_hosts,
         "sent": curve.messages,
         "effective_workers": curve.effective,
         "level": curve.level,
@@ -84,15 +85,27 @@ def format_results(curves: list[Curve], live_curves: list[Curve], settings: Cons
     """Format the results as a table. Errors are normalized by the parameter count and the update variance."""
     scale = settings.dimension * settings.variance
     live_by_case = {id(curve.case): curve for curve in live_curves}
-    header = ["method", "rho", "messages", "level", "+-", "theory", "effective workers"]
+    has_hosts = any(curve.case.between_hosts is not None for curve in curves)
+    header = [
+        "method",
+        "rho",
+        "messages",
+        *(["between hosts"] if has_hosts else []),
+        "level",
+        "+-",
+        "theory",
+        "effective workers",
+    ]
     rows = [[*header, *(["live level", "messages", "effective workers"] if live_curves else [])]]
     for curve in curves:
         second_half = curve.steps >= second_half_start(settings)
+        remote = "-" if curve.case.between_hosts is None else f"{curve.case.between_hosts:.4g}"
         rows.append(
             [
                 curve.case.method,
                 _format_rate(curve.case),
                 "-" if curve.reported_messages is None else f"{curve.reported_messages:.4g}",
+                *([remote] if has_hosts else []),
                 _format_significant(curve.level / scale),
                 "" if curve.level_sem is None else _format_significant(curve.level_sem / scale, 2),
                 "-" if curve.theory is None else _format_significant(curve.theory[second_half].mean() / scale),
@@ -114,7 +127,8 @@ def format_results(curves: list[Curve], live_curves: list[Curve], settings: Cons
         *(line + suffix for line, suffix in zip(table(rows).splitlines(), row_suffixes, strict=True)),
         "",
         f"level: mean error from step {second_half_start(settings):,} on, divided by parameters x variance",
-        "messages: model copies sent per worker and step",
+        "messages: model copies sent per worker and step, "
+        + ("of which some go between hosts" if has_hosts else "also within a host; --hosts tells them apart"),
     ]
     assumptions = {(curve.case.method, curve.case.config.assumption()) for curve in curves}
     assumptions |= {(curve.case.method, curve.case.note()) for curve in curves}

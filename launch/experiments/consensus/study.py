@@ -86,6 +86,8 @@ def _config_from_args(args: argparse.Namespace) -> ConsensusSimConfig:
     for name, limit in _MAX_COUNTS.items():
         if not 1 <= (count := getattr(args, name)) <= limit:
             raise UserError(f"--{name}: got {count}, expected {'at least 1' if count < 1 else f'at most {limit:,}'}")
+    if args.hosts is not None and (args.hosts < 1 or args.workers % args.hosts):
+        raise UserError(f"--hosts: got {args.hosts}, expected a divisor of the {args.workers} workers; see --workers")
     if args.seed < 0:
         raise UserError(f"--seed: got {args.seed}, expected 0 or more")
     low, high = _VARIANCE_RANGE

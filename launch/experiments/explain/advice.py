@@ -10,6 +10,7 @@ import yaml
 from gosgd.gossip.compression.ddp_options import PowerSGDOptions, ReducedBucket
 from gosgd.gossip.methods.async_diloco.matrices import declared_matrices
 from gosgd.launch.jobs.prediction.dry_run import DryRun
+from gosgd.launch.jobs.prediction.placeholder_weights import trained_part
 from gosgd.trainers.models.pretrained import PretrainedConfig
 
 FAST_LINK = 1.5
@@ -127,9 +128,11 @@ def fitting_powersgd_rank(dry_run: DryRun, bytes_per_step: float) -> int | None:
     if not dry_run.knows_shapes:
         return None
 
+    trained = trained_part(dry_run.flat).parameters
+
     def fits(rank: int) -> bool:
         hook = PowerSGDOptions(name="powersgd", rank=rank, dtype="bfloat16")
-        nbytes = sum(dry_run.powersgd_bytes(hook, ReducedBucket(dry_run.flat.parameters, hook.start_step)))
+        nbytes = sum(dry_run.powersgd_bytes(hook, ReducedBucket(trained, hook.start_step)))
         return 2 * (1 - 1 / dry_run.cluster.nodes) * nbytes <= _POWERSGD_STEPS * bytes_per_step
 
     return max(filter(fits, _POWERSGD_RANKS), default=1)

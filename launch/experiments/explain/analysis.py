@@ -33,6 +33,7 @@ from gosgd.launch.experiments.explain.planned_model import PlannedModel
 from gosgd.launch.jobs.load_config import locate_errors
 from gosgd.launch.jobs.memory_check import add_replica_memory, memory_per_worker
 from gosgd.launch.jobs.prediction.asynchronous import message_spec
+from gosgd.launch.jobs.prediction.placeholder_weights import trained_part
 from gosgd.launch.output import remove_on_write_error
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.simulation import sized_options
@@ -85,7 +86,7 @@ def analyze(
     return {
         "name": job.name,
         "timed_bytes": simulate and simulate.model_bytes,
-        "vector_bytes": memory.get("weights"),
+        "vector_bytes": flat and flat.vector.nbytes,
         "memory": memory,
         "processes": job.train.shard,
         "assumption": assumption,
@@ -129,6 +130,7 @@ def _method_row(
 
 
 def _bytes_per_step(config: MethodConfig, schedule: Schedule, workers: int, flat: FlatParameters) -> float:
+    flat = trained_part(flat) if config.averages_gradients else flat
     if isinstance(config, GoSGDConfig):
         message_bytes = message_spec(config, flat).message_bytes(for_scaling=False)
     elif isinstance(config, AsyncDiLoCoConfig):  # it quantizes parameters, but not buffers

@@ -62,6 +62,7 @@ class PlannedRun:
     best_on_test: MetricsLine = field(default_factory=dict)  # `RunData.test_metrics` in a sweep of an earlier release
     notes: Sequence[str] = ()  # report footnotes that apply to the whole sweep
     verdict: Sequence[str] = ()  # the answer of `gosgd compare`
+    trial_scores: MetricsLine = field(default_factory=dict)  # the validation metrics of its tuned values
 
 
 @dataclass(frozen=True)

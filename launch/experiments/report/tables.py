@@ -18,6 +18,7 @@ from gosgd.launch.experiments.report.notes import GRID_EDGE_MARK, notes
 from gosgd.launch.experiments.report.run_reader import FINISHED, SENT_BYTES_KEY, SIMULATED_TIME_KEY, RunData
 from gosgd.launch.output import metric_format, number, table
 from gosgd.launch.output import printable as printable
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.byte_sizes import size
 
 
@@ -275,14 +276,20 @@ def describe_winners(groups: Sequence[SeedGroup]) -> Iterator[str]:
     """Yield a line that names the configuration with the highest mean accuracy, and another for the lowest loss."""
     if len({group.runs[0].split for group in groups}) > 1:
         return
+    # Tuned runs train on all data and are scored on the test set, so their trials have to rank them.
+    by_trials = len(groups) > 1 and evaluation_split(groups) == "test" and bool(_tuned_keys(groups))
+    if by_trials and (unranked := [group.label for group in groups if not _trial_scores(group)]):
+        yield f"no winner is named, because {name_list(unranked)} has no trial on validation data; give it a tune grid"
+        return
+    mean_of, split = (_trial_mean, "validation") if by_trials else (_preferred_model_mean, evaluation_split(groups))
     for word, name, pick_best in (("highest", "accuracy", max), ("lowest", "loss", min)):
         # Compare best checkpoints where available, because the final model of such a run has usually overfitted.
         winners = []
         for models in [{"best_": "best model", "": CONSENSUS_MODEL}, {LOCAL_PREFIX: LOCAL_MODELS}]:
-            if means := [mean for group in groups if (mean := _preferred_model_mean(group, name, models))]:
+            if means := [mean for group in groups if (mean := mean_of(group, name, models))]:
                 winners.append(_describe_best(means, pick_best, len({group.is_simulated for group in groups}) == 1))
         if winners:
-            yield f"{word} mean {evaluation_split(groups)} {name}: {', '.join(winners)}"
+            yield f"{word} mean {split} {name}: {', '.join(winners)}"
 
 
 def _describe_best(means: Sequence[tuple[float, str, float]], pick_best: Callable[..., Any], one_clock: bool) -> str:
@@ -311,6 +318,21 @@ def _preferred_model_mean(group: SeedGroup, name: str, models: dict[str, str]) -
             test_note = "" if test_mean is None else f"; {number(test_mean, metric_format(name))} on test data"
             text = f"{group.label} ({number(mean, metric_format(name))}, {model}{count_note}{test_note})"
             return mean, text, seconds or 0.0
+    return None
+
+
+def _trial_scores(group: SeedGroup) -> dict[str, float]:
+    return planned.trial_scores if (planned := group.runs[0].planned) else {}
+
+
+def _trial_mean(group: SeedGroup, name: str, models: dict[str, str]) -> tuple[float, str, float] | None:
+    """Return `_preferred_model_mean` for a tuned group, with the score of its trials in place of its test score."""
+    for prefix, model in models.items():
+        mean, test_mean = _trial_scores(group).get(prefix + name), statistic(group, prefix + name).mean
+        if mean is not None and test_mean is not None:
+            seconds = statistic(group, SIMULATED_TIME_KEY if group.is_simulated else _SECONDS_COLUMN.key).mean
+            score, test_score = (number(one, metric_format(name)) for one in (mean, test_mean))
+            return mean, f"{group.label} ({score} in its trials, {model}; {test_score} on test data)", seconds or 0.0
     return None
 
 

@@ -94,7 +94,8 @@ def _color(row: VerdictRow, verdict: ComparisonVerdict) -> str:
 
 
 def _score_label(verdict: ComparisonVerdict) -> str:
-    return f"{verdict.metric} ({'higher' if verdict.higher_is_better else 'lower'} is better)"
+    split = "" if verdict.winner.validation_score is None else "test "
+    return f"{split}{verdict.metric} ({'higher' if verdict.higher_is_better else 'lower'} is better)"
 
 
 def _set_title(axis: Axes, text: str) -> None:

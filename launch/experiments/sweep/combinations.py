@@ -41,6 +41,7 @@ _VARIANT_KEY = "variant"
 _TUNE_KEY = "tune"
 _SEED_KEY = "seed"
 _SPLIT_KEY = "data.held_out"
+_SPLIT_KEYS = (_SPLIT_KEY, "loop.held_out")
 _SWEEP_KEYS = ("base", "variants", "sweep", "target", _TUNE_KEY)
 _MAX_NAME_PART_LENGTH = 40
 _MAX_NAME_BYTES = 120
@@ -274,7 +275,8 @@ class _SweepFile:
             _apply_override(document, axis.key, value, axis.place)
         settings = _swept_values(values)
         name = _run_name(variant, settings)
-        asks_for_validation = any(axis.key == _SPLIT_KEY and "validation" in value for axis, value in values)
+        asks_for_validation = any(axis.key in _SPLIT_KEYS and "validation" in value for axis, value in values)
+        asks_for_validation |= variant is not None and "validation" in map(overrides.get, _SPLIT_KEYS)
         uses_test_split = self.has_tuning and not is_trial and not asks_for_validation
         with prefix_errors_with_run(name):
             loaded = validate(self._path, self._text, document, RunConfig)
@@ -282,7 +284,8 @@ class _SweepFile:
             implied_overrides = self._overrides_for_target(run, is_trial)
             if run.loop is not None and self.has_tuning:
                 check_tuning_of_loop(run.loop.path, run)
-                implied_overrides["loop.held_out"] = "validation" if is_trial else "test"
+                implied_overrides["loop.held_out"] = "test" if uses_test_split else "validation"
+                implied_overrides |= {"run.eval_test": "false"} if is_trial and run.run.eval_test else {}
             elif is_trial:
                 implied_overrides |= {_SPLIT_KEY: "validation", "run.eval_test": "false"}
             elif uses_test_split:  # a best model is selected on validation data, and tested afterwards
@@ -351,9 +354,14 @@ class _SweepFile:
         return ConfigError(f"{self._source_location(path)}: {dotted(path)}: got {describe(value)}, expected {expected}")
 
 
-def check_tuning_of_loop(path: str, run: RunConfig) -> None:
+def takes_held_out(path: str) -> bool:
+    """Return whether a loop's function has the argument that names its held-out split."""
     add_working_directory_to_path()
-    if "held_out" not in signature(import_callable("loop", path)).parameters:
+    return "held_out" in signature(import_callable("loop", path)).parameters
+
+
+def check_tuning_of_loop(path: str, run: RunConfig) -> None:
+    if not takes_held_out(path):
         raise UserError(
             f"tune: got {path} without the argument held_out, expected one, so that settings are not selected on the"
             ' test set; evaluate on the split that it names ("validation" or "test"), or use `sweep`'

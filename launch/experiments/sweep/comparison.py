@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from gosgd.launch.experiments.report.file_versions import with_file_versions
@@ -13,6 +14,7 @@ from gosgd.launch.experiments.report.verdict import ComparisonVerdict
 from gosgd.launch.experiments.sweep.folder import LAUNCHABLE_DIR, ListedRun, SweepFolder, is_sweep
 from gosgd.launch.experiments.sweep.runs import JOBS_DIR, State, file_lock
 from gosgd.trainers.data.summary_line import name_list
+from gosgd.trainers.run_files.run_summary import task_metrics
 
 
 def update_comparison(path: Path, plots: bool = True) -> str:
@@ -31,7 +33,9 @@ def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_change
     if len(paths) == 1 and is_sweep(paths[0]):
         folder = SweepFolder(paths[0])
         notes = [*(f"warning: {failure}" for failure in folder.tuning_failures), *_disturbed_trial_notes(folder)]
-        runs = read_sweep_runs([_to_planned_run(entry, notes, folder.verdict) for entry in folder.listed_runs()])
+        listed = folder.listed_runs()
+        trials = folder.trials_folder().listed_runs() if any(entry.tuning.values for entry in listed) else []
+        runs = read_sweep_runs([_to_planned_run(entry, notes, folder.verdict, trials) for entry in listed])
         if folder.verdict and (verdict := ComparisonVerdict.read(folder.path)):
             predicted = [row.name for row in (*verdict.rows, *verdict.longer_rows) if row.is_timed_by_prediction]
             runs = [_without_bytes(run) if run.variant in predicted else run for run in runs]
@@ -64,7 +68,18 @@ def _disturbed_trial_notes(folder: SweepFolder) -> Iterator[str]:
         yield f"the tuned values may not be reproducible, because a trial failed or was resumed: {name_list(names)}"
 
 
-def _to_planned_run(listed_run: ListedRun, notes: Sequence[str], verdict: Sequence[str]) -> PlannedRun:
+def _trial_scores(run: ListedRun, trials: Sequence[ListedRun]) -> dict[str, float]:
+    """Return the mean validation metrics of the trials that have a run's settings and tuned values."""
+    settings = {key: value for key, value in run.settings.items() if key != "seed"} | run.tuning.values
+    own = (trial for trial in trials if trial.variant == run.variant and settings.items() <= trial.settings.items())
+    metrics = [task_metrics(trial.run.directory.stored_summary()) for trial in own]
+    names = [name for one in metrics[:1] for name in one if all(isinstance(m.get(name), int | float) for m in metrics)]
+    return {name: fmean(one[name] for one in metrics) for name in names}
+
+
+def _to_planned_run(
+    listed_run: ListedRun, notes: Sequence[str], verdict: Sequence[str], trials: Sequence[ListedRun]
+) -> PlannedRun:
     state = listed_run.run.state()
     state_override = None if state in (State.FINISHED, State.UNFINISHED) else state.value
     return PlannedRun(
@@ -78,4 +93,5 @@ def _to_planned_run(listed_run: ListedRun, notes: Sequence[str], verdict: Sequen
         listed_run.run.best_on_test(),
         notes,
         verdict,
+        _trial_scores(listed_run, trials),
     )

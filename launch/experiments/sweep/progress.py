@@ -6,6 +6,7 @@ import shutil
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
@@ -25,19 +26,44 @@ _BAR_REFRESH_INTERVAL_S = 1.0
 _LOG_INTERVAL_S = 60.0
 _BAR_FORMAT = "{n}/{total} runs |{bar:12}| {elapsed} {desc}"
 _MAX_METRICS_SHOWN = 2
+_START_IN_STEPS = 30
+"""Starting a process costs about as much as this many steps of a small model."""
 
 
-def work_of(run: RunConfig) -> float:
+def work_of(run: RunConfig, steps: float | None = None) -> float:
     """Return the steps or epochs of all processes of a run, by which the remaining time is estimated."""
-    return (run.train.steps or run.train.epochs or 0) * run.run.workers * run.train.processes
+    steps = steps or run.train.steps
+    duration = _START_IN_STEPS + steps * run.train.grad_accum_steps if steps else run.train.epochs or 0
+    return duration * run.run.workers * run.train.processes
+
+
+@dataclass
+class Pace:
+    """The work of earlier stages of a command, and the seconds that it has taken."""
+
+    work: float = 0
+    seconds: float = 0
 
 
 class SweepProgress:
-    """Progress bar of a sweep. Without a terminal, it instead prints a line when a run starts and once a minute."""
+    """Progress bar of a sweep. Without a terminal, it instead prints a line when a run starts and once a minute.
 
-    def __init__(self, ended: int, total: int, work: Mapping[str, float] | None = None, later_work: float = 0) -> None:
-        self._work = work or {}  # by the name of the run
-        self._total_work, self._ended_work = sum(self._work.values()) + later_work, 0.0
+    Args:
+        work: that of each run, by name.
+        later_work: the most that may follow in later stages; infinite if that is not known yet.
+        pace: gets this stage's work and time added.
+    """
+
+    def __init__(
+        self,
+        ended: int,
+        total: int,
+        work: Mapping[str, float] | None = None,
+        later_work: float = 0,
+        pace: Pace | None = None,
+    ) -> None:
+        self._work, self._later_work, self._pace = work or {}, later_work, pace or Pace()
+        self._ended_work = 0.0
         self._start_time = time.monotonic()
         self._num_ended = ended
         self._total_runs = total
@@ -91,10 +117,14 @@ class SweepProgress:
             self._bar.set_description_str(text)
 
     def _remaining_time(self, done_work: float) -> list[str]:
-        if not 0 < done_work < self._total_work < math.inf:
+        open_work = max(0.0, sum(self._work.values()) - done_work)
+        if not 0 < open_work + self._later_work < math.inf or not self._pace.work + done_work:
             return []
-        seconds = (time.monotonic() - self._start_time) * (self._total_work / done_work - 1)
-        return [f"about {format_duration(math.ceil(seconds))} left"]
+        rate = (self._pace.seconds + time.monotonic() - self._start_time) / (self._pace.work + done_work)
+        least, most = (format_duration(math.ceil(rate * work)) for work in (open_work, open_work + self._later_work))
+        if not self._later_work:
+            return [f"about {least} left"]
+        return [f"{least} to {most} left" if open_work else f"up to {most} left"]
 
     def _print(self, text: str) -> None:
         with contextlib.suppress(OSError):  # the terminal may have been closed
@@ -105,6 +135,8 @@ class SweepProgress:
 
     def __exit__(self, *exception: object) -> None:
         self._bar.close()
+        self._pace.work += self._ended_work
+        self._pace.seconds += time.monotonic() - self._start_time
 
 
 def _error_logs(run: SweepRun) -> list[Path]:

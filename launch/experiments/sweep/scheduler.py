@@ -12,7 +12,7 @@ from typing import NamedTuple
 from gosgd.gossip.runtime.devices.device_assignment import find_accelerators
 from gosgd.launch.experiments.sweep import attempt
 from gosgd.launch.experiments.sweep.checks import CheckedRun
-from gosgd.launch.experiments.sweep.progress import SweepProgress, work_of
+from gosgd.launch.experiments.sweep.progress import Pace, SweepProgress, work_of
 from gosgd.launch.experiments.sweep.runs import State, SweepRun
 from gosgd.launch.jobs.leading_imports import shared_libraries
 from gosgd.launch.jobs.resources import Resources
@@ -91,6 +91,7 @@ class Scheduler:
         self._max_parallel_runs = parallel
         self._active_runs: dict[int, _ActiveRun] = {}
         self._process_bytes: dict[str, int] = {}  # the largest process of the finished runs, by `_memory_key`
+        self._pace = Pace()
         if machine.gpus:
             fork_server.close()  # start runs without forking, because GPU drivers are not fork-safe
 
@@ -99,13 +100,13 @@ class Scheduler:
 
         Args:
             total: total for the progress bar, which includes runs that were completed earlier.
-            later_work: the expected `work_of` the runs that will follow, which the remaining time includes.
+            later_work: the most `work_of` the runs that may follow, which the remaining time includes.
         """
         pending_runs = deque(runs)
         max_runs = min(len(runs), self._max_parallel_runs or len(runs))
         configs = {run.name: run.config() for run, _ in runs}
         work = {name: work_of(config) for name, config in configs.items()}
-        progress = SweepProgress(total - len(runs), total, work, later_work)
+        progress = SweepProgress(total - len(runs), total, work, later_work, self._pace)
         with StopSignalRecorder() as interruption, progress:
             try:
                 while (pending_runs or self._active_runs) and not interruption.signal:

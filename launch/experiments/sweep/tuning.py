@@ -21,15 +21,20 @@ class TuningResult(NamedTuple):
 
 
 class Metric(NamedTuple):
-    """The metric that ranks trials, taken from the best checkpoint if `is_monitored`, else from the final model."""
+    """The metric that ranks trials, taken from the best checkpoint if `is_monitored`, else from the final model.
+
+    If it `is_tested`, its values are the test scores of runs that were evaluated on validation data.
+    """
 
     name: str
     is_maximized: bool
     is_monitored: bool = False
+    is_tested: bool = False
 
     def value(self, run: RunData) -> float:
-        """Return this metric of a run, on test data if its best model was tested. NaN if it has none."""
-        value = (run.test_metrics or run.best.get("metrics", {}) if self.is_monitored else run.summary).get(self.name)
+        """Return this metric of a run, or NaN if it has none."""
+        held_out = run.best.get("metrics", {}) if self.is_monitored else run.summary
+        value = (run.test_metrics if self.is_tested else held_out).get(self.name)
         return math.nan if value is None else float(value)
 
     def cost(self, runs: Sequence[RunData]) -> float:

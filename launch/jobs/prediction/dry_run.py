@@ -17,6 +17,7 @@ from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
+from gosgd.launch.jobs.prediction.placeholder_weights import trained_part
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.simulation import workload_of
 from gosgd.utils.errors import UserError
@@ -63,6 +64,13 @@ class DryRun(SynchronousClock):
         self.set_model(self.flat.parameters, self.flat.vector.nbytes, exchange.averages_gradients)
         self.cluster = self._cluster
         self._is_training = True
+
+    def of_trained_tensors(self, exchange: MethodConfig) -> DryRun:
+        """Return the dry run of a method that averages gradients, and so sends nothing of an EMA."""
+        if (flat := trained_part(self.flat)) is self.flat:
+            return self
+        size = self.model_bytes and f"{self.simulated_bytes(flat.vector.nbytes)}B"
+        return DryRun(self.run, exchange, self.options.model_copy(update={"model_size": size}), flat)
 
     def _broadcast_from_rank_0(self, values: np.ndarray, group: dist.ProcessGroup | None) -> np.ndarray:
         return values

@@ -1,6 +1,7 @@
 """`gosgd compare` with real runs of a small regression loop. Its verdict is checked against the runs' own summaries."""
 
 import json
+import math
 import signal
 import sys
 from pathlib import Path
@@ -18,7 +19,7 @@ import torch
 from gosgd import UpdateRule
 
 def main(worker, lr=0.05, noise=0.0, horizon=None, divides=False, metric="loss", held_out="test", file=None,
-         warmup=0):
+         warmup=0, steps_itself=False):
     truth, inputs = torch.randn(16, 16), torch.randn(256, 16, generator=torch.Generator().manual_seed(len(held_out)))
     model = torch.nn.Linear(16, 16)
     optimizer = torch.optim.SGD(model.parameters(), lr)
@@ -33,11 +34,14 @@ def main(worker, lr=0.05, noise=0.0, horizon=None, divides=False, metric="loss",
     def error(model, x, noise=0.0):
         return (model(x) - x @ truth - noise * torch.randn(len(x), 16)).square().mean()
 
-    model = worker.attach(model, optimizer, schedulers=[scheduler], evaluate=lambda one: {metric: error(one, inputs)})
+    schedulers = [] if steps_itself else [scheduler]
+    model = worker.attach(model, optimizer, schedulers=schedulers, evaluate=lambda one: {metric: error(one, inputs)})
     for _ in worker.steps():
         optimizer.zero_grad()
         error(model, torch.randn(batch_size, 16), noise).backward()
         optimizer.step()
+        if steps_itself:
+            scheduler.step()
 
 def by_epochs(worker):
     batches, model = worker.batches(torch.randn(64, 16), batch_size=4, per_process=False), torch.nn.Linear(16, 16)
@@ -48,6 +52,38 @@ def by_epochs(worker):
         model(next(batches)).square().mean().backward()
         optimizer.step()
 
+def with_warmup(worker, counts="epochs", ema=False, accumulates=False):
+    # Four periods: one of warm-up, and three of decay.
+    x = torch.randn(128, 16)
+    batches = worker.batches(x, batch_size=8, per_process=True)
+    model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 16))
+    optimizer = torch.optim.SGD(model.parameters(), 0.3)
+    factor = lambda period: [0.01, 1, 0.5, 0.1, 0][period]
+    if counts == "epochs":
+        schedule = {"epoch_schedulers": [torch.optim.lr_scheduler.LambdaLR(optimizer, factor)]}
+    else:
+        in_steps = lambda step: factor(4 * step // worker.total_steps)
+        schedule = {"schedulers": [torch.optim.lr_scheduler.LambdaLR(optimizer, in_steps)]}
+    modules = {"net": model} | ({"ema": torch.optim.swa_utils.AveragedModel(model)} if ema else {})
+    error = lambda model, x: (model(x) - x).square().mean()
+    model = worker.attach(modules, optimizer, evaluate=lambda all: {"loss": error(all["net"], x)}, **schedule)["net"]
+    for _ in worker.steps():
+        optimizer.zero_grad()
+        for weight in worker.micro_batches() if accumulates else [1]:
+            (weight * error(model, next(batches))).backward()
+        optimizer.step()
+
+def on_batches(worker):
+    x = torch.randn(512, 16)
+    batches, model = worker.batches(x, batch_size=4, per_process=True), torch.nn.Linear(16, 16)
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    model = worker.attach(model, optimizer, evaluate=lambda model: {"loss": (model(x) - x).square().mean()})
+    for _ in worker.steps():
+        optimizer.zero_grad()
+        batch = next(batches)
+        (model(batch) - batch).square().mean().backward()
+        optimizer.step()
+
 class Halfway(UpdateRule):
     def exchange(self, weights, state, mix):
         return (weights + mix(weights)) / 2
@@ -55,7 +91,7 @@ class Halfway(UpdateRule):
 WAITING = """
 def waiting(worker):
     import pathlib, time
-    while worker.total_steps == 40 and not pathlib.Path("continue").exists():
+    while worker.total_steps == 40 and worker.workers > 1 and not pathlib.Path("continue").exists():
         pathlib.Path("waits").touch()
         time.sleep(0.02)
     main(worker, lr=0.2)
@@ -77,6 +113,7 @@ simulate: {step_time: 1, model_size: 500MB, bandwidth: 1Gbit/s}
 """
 FAST = "--bandwidth=1000Gbit/s"
 REAL = "simulate.model_size=null"
+WITH_WARMUP = "loop={name: 'regression:with_warmup'}", "train={epochs: 4, orthogonalize: false}"
 
 
 @pytest.fixture(autouse=True)
@@ -113,13 +150,21 @@ def summary(row):
     return json.loads(Path("runs/job", row["runs"][0], "final/summary.json").read_text())
 
 
+def learning_rates(row):
+    lines = map(json.loads, Path("runs/job", row["runs"][0], "workers/0/metrics.jsonl").read_text().splitlines())
+    return {line["step"] - 1: line["learning_rate"] for line in lines}
+
+
 @pytest.mark.slow
 def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_the_settings_for_the_real_job(capsys):
     words = "--methods", "ddp,ddp_bfloat16", "GoSGD", "loop.lr=0.1"
     with start(*words) as process:
         until(Path("runs/job/DDP_seed-0/final/summary.json").exists)
         process.send_signal(signal.SIGINT)
-        assert process.wait() == 130
+        table = process.communicate()[0].splitlines()
+        assert process.returncode == 130
+    loss = json.loads(Path("runs/job/DDP_seed-0/final/summary.json").read_text())["loss"]
+    assert ["DDP", f"{loss:.4f}"] in [line.split()[:2] for line in table] and "incomplete" in table[-1]
     assert not Path("runs/job/verdict.json").exists()
     verdict, out, err = compare(*words)
     assert "DDP_seed-0" not in err and " left" in err
@@ -146,8 +191,8 @@ def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_the_se
     assert "2 workers, 500 MB, 1 Gbit/s, steps of 1 s; 40 s for each method" in out
     assert "The best baseline, DDP (bfloat16), needs" in out and "add --seeds 3 --tune loop.lr=0.05,0.1,0.2" in out
     assert verdict["provisional"] and "times as long (provisional" in verdict["text"][1]
-    assert "Only the baselines in --methods" in out and "cannot accumulate gradients for a loop" in out
-    assert "total_steps" not in out and "contributes" not in out
+    assert "Only the baselines in --methods" in out and "does not use worker.micro_batches()" in out
+    assert "did not run through" not in out and "contributes" not in out
     assert "to which you add: exchange='{method: gosgd, rho: auto, compress: modulo}'" in out and "launch" not in out
     assert verdict["text"][1] in Path("runs/job/report.html").read_text().partition("<table>")[0]
 
@@ -202,8 +247,8 @@ def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
     best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
     assert "simulate" not in best and not {"eval_every", "log_every"} & best["run"].keys()
 
-    assert forked(["train", "runs/job/best.yaml"]) == 0
-    under_torchrun("runs/job/best.yaml", "run.dir=torchrun")
+    assert forked(["train", "runs/job/best.yaml", "loop.held_out=validation"]) == 0
+    under_torchrun("runs/job/best.yaml", "run.dir=torchrun", "loop.held_out=validation")
     for run in ("runs/job-best", "torchrun"):
         assert json.loads(Path(run, "final/summary.json").read_text())["loss"] == by_name(verdict)["DDP"]["score"]
         assert yaml.safe_load(Path(run, "config.resolved.yaml").read_text())["loop"]["file"] == f"{run}/own"
@@ -230,13 +275,17 @@ def test_on_an_easy_task_a_control_ties_and_a_row_that_cannot_run_is_listed():
 
 
 @pytest.mark.slow
-def test_a_custom_rule_gets_the_steps_that_fit_and_a_fixed_schedule_is_named():
+def test_a_custom_rule_gets_the_steps_that_fit_and_runs_through_a_schedule_of_a_fixed_length():
     exchange = "exchange={method: matrix, schedule: ring, rule: 'regression:Halfway'}"
     verdict, out, _ = compare(exchange, "loop.horizon=40", "loop.divides=true", "--methods=this job,one gpu,none")
     rows = by_name(verdict)
     assert (rows["Mixing matrix"]["steps"], rows["Mixing matrix"]["simulated_seconds"]) == (8, pytest.approx(40))
     assert rows["One GPU"]["steps"] == 20, "it computes the batches of both workers"
-    assert "The schedule does not follow total_steps" in out
+    assert "did not run through" not in out
+    for row in rows.values():
+        steps = row["steps"]
+        for step, rate in learning_rates(row).items():
+            assert rate == pytest.approx(0.1 * (1 + math.cos(math.pi * (40 * step // steps) / 40)))
 
 
 @pytest.mark.slow
@@ -275,19 +324,21 @@ def test_a_job_without_a_known_metric_is_told_what_to_add():
 
 
 @pytest.mark.slow
-def test_schedules_that_differ_only_halfway_are_named_and_a_changed_file_can_be_ignored():
-    words = "loop.horizon=10", "loop.divides=true", "loop.lr=0.01", "--methods=one gpu,none"
+def test_a_loop_that_steps_a_fixed_schedule_itself_gets_no_speedup_and_a_changed_file_can_be_ignored():
+    words = "loop.horizon=40", "loop.steps_itself=true", "--methods=DDP,none"
     verdict, out, _ = compare(*words)
-    assert "does not follow total_steps: halfway" in out
+    assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("No communication", None, [])
+    assert "rates of DDP did not run through the job's whole schedule" in verdict["text"][1] and "you add" not in out
     Path("regression.py").write_text(LOOP.replace("torch.randn(16, 16)", "2 * torch.randn(16, 16)"))
     assert compare(*words, "--ignore-changed-files")[0]["rows"] == verdict["rows"]
 
 
 @pytest.mark.slow
 def test_a_schedule_that_follows_total_steps_is_not_blamed_in_a_row_of_few_steps():
-    verdict, out, _ = compare("train.steps=400", "run.log_every=1", "--bandwidth=75Mbit/s", "--methods=DDP,one gpu")
+    words = "train.steps=400", "run.log_every=1", "loop.steps_itself=true"
+    verdict, out, _ = compare(*words, "--bandwidth=75Mbit/s", "--methods=DDP,one gpu")
     assert by_name(verdict)["DDP"]["steps"] == 7
-    assert "total_steps" not in out
+    assert "did not run through" not in out
 
 
 def test_a_study_of_the_user_is_not_overwritten():
@@ -320,9 +371,83 @@ def test_a_job_that_has_hardly_learned_gets_no_speedup():
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_warmup_that_outlasts_a_row_is_not_taken_for_a_fixed_schedule():
-    _, out, _ = compare("loop.warmup=20", "loop.lr=0.001", "--methods=DDP,none")
-    assert "still rising at the end of DDP" in out and "does not follow" not in out
+def test_a_job_that_is_shrunken_to_its_warmup_gets_no_speedup():
+    verdict, _, _ = compare("train.steps=400", "loop.warmup=50", "--methods=DDP,none", "--shrink", "train.steps=40")
+    assert verdict["speedup_range"] is None and "ends during its warm-up" in verdict["text"][1]
+
+
+@pytest.mark.slow
+def test_a_schedule_in_epochs_gives_the_verdict_of_the_same_schedule_in_steps():
+    in_steps, _, _ = compare(*WITH_WARMUP, "loop.counts=steps", "--methods=DDP,one gpu")
+    in_epochs, out, _ = compare(*WITH_WARMUP, "--methods=DDP,one gpu")
+    for verdict in (in_steps, in_epochs):
+        rates = learning_rates(by_name(verdict)["DDP"])
+        assert list(dict.fromkeys(rates.values())) == pytest.approx([0.003, 0.3, 0.15, 0.03]) and len(rates) == 7
+    assert [(row["name"], row["score"]) for row in in_epochs["rows"]] == [
+        (row["name"], row["score"]) for row in in_steps["rows"]
+    ]
+    assert not in_epochs["chosen_on_validation_data"] and "the loop has no validation split" in out
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_a_job_in_epochs_keeps_them_all_if_it_is_shrunken_in_steps():
+    verdict, _, _ = compare(*WITH_WARMUP, "--methods=one gpu", "--shrink", "train.steps=4")
+    assert list(learning_rates(verdict["rows"][0]).values()) == pytest.approx([0.003, 0.3, 0.15, 0.03])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "size", [[REAL], [], [REAL, "--shrink", "train.steps=16"]], ids=["own size", "given size", "shrunken"]
+)
+@pytest.mark.in_ci("given size")
+def test_an_ema_does_not_change_the_bytes_or_the_steps_of_a_baseline(size):
+    words = *WITH_WARMUP, "loop.counts=steps", "--methods=DDP PowerSGD,DDP bfloat16"
+    plain, with_ema = (by_name(compare(*words, f"loop.ema={ema}", *size)[0]) for ema in (False, True))
+    for name, row in plain.items():
+        assert (with_ema[name]["steps"], with_ema[name]["settings"]) == (row["steps"], row["settings"])
+        assert with_ema[name]["bytes_sent"] == pytest.approx(row["bytes_sent"], rel=1e-3)
+
+
+@pytest.mark.slow
+def test_explain_finds_the_size_of_a_loop_whose_ema_only_gossip_sends(capfd):
+    words = *WITH_WARMUP, REAL, "loop.ema=true", "exchange={method: persyn, tau: 1}", "--bandwidth=1Mbit/s", "--json"
+    assert forked(["explain", "job.yaml", *words]) == 0
+    cluster = json.loads(capfd.readouterr().out)["cluster"]
+    model_bytes = 4 * (2 * 16 * 64 + 64 + 16 + 4 * 64)
+    assert cluster["ddp"]["inter_node_bytes"] == pytest.approx(model_bytes, rel=0.03)
+    assert cluster["this"]["inter_node_bytes"] == pytest.approx(2 * model_bytes, rel=0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_a_loop_gets_the_row_of_ddp_with_accumulation_whether_or_not_it_has_micro_batches():
+    rows = []
+    for accumulates in (True, False):
+        verdict, _, _ = compare(*WITH_WARMUP, f"loop.accumulates={accumulates}", "--methods=DDP accumulation")
+        (row,) = verdict["rows"]
+        assert row["settings"] == "bfloat16, 2 batches per step" and verdict["settings"]["train.grad_accum_steps"] == 2
+        assert ("put the loop's backward pass" in " ".join(verdict["text"])) != accumulates
+        environment = json.loads(Path("runs/job", row["runs"][0], "env.json").read_text())
+        assert environment["workers"] * environment["samples_per_step"] == 2 * 2 * 8
+        rows.append([row[key] for key in ("steps", "simulated_seconds", "bytes_sent")])
+    assert rows[0] == pytest.approx(rows[1], rel=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_one_process_trains_the_ddp_of_a_loop_only_if_that_gives_the_same_updates():
+    cluster = "--workers=8", "train={steps: 60, orthogonalize: false}", "--methods=DDP"
+    (row,) = compare("loop={name: 'regression:on_batches'}", *cluster)[0]["rows"]
+    assert forked(["train", "runs/job/best.yaml", f"train.steps={row['steps']}"]) == 0
+    whole = json.loads(Path("runs/job-best/final/summary.json").read_text())
+    assert (summary(row)["workers"], whole["workers"]) == (1, 8)
+    assert row["score"] == pytest.approx(whole["loss"], rel=1e-4)
+    Path("regression.py").write_text(
+        LOOP.replace("(model(batch) - batch).square().mean()", "((model(batch) - batch).square().sum() / 64)")
+    )
+    (row,) = compare("loop={name: 'regression:on_batches'}", *cluster)[0]["rows"]
+    assert summary(row)["workers"] == 8
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ import json
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 import yaml
 from support.commands import main as forked
@@ -61,6 +62,15 @@ optimizer: {name: adamw, lr: 0.001, schedule: {name: cosine, warmup: 2000}}
 exchange: {method: fully_sync}
 train: {steps: 10000}
 run: {workers: 4, eval_every: 500, tensorboard: false}
+"""
+TABLE_JOB = """
+name: job
+data: {name: table, path: train.csv, test_path: test.csv, target: label, batch_size: 16}
+model: {name: mlp, hidden: [8]}
+optimizer: {name: sgd, lr: 0.1}
+train: {steps: 40, orthogonalize: false}
+run: {tensorboard: false}
+simulate: {model_size: 500MB}
 """
 SMALL_GPT = "model.layers=1 model.width=16 data.context=8 data.batch_size=4 optimizer.lr=0.02 train.steps=30".split()  # noqa: SIM905
 
@@ -171,11 +181,41 @@ def test_one_process_with_the_global_batch_has_the_loss_and_the_time_of_ddp():
     verdict, _ = compare(*job, *cluster, "optimizer={name: sgd, lr: 0.1}", "--methods=DDP")
     (row,) = verdict["rows"]
     pooled = json.loads(Path("runs/job", row["runs"][0], "final/summary.json").read_text())
-    assert forked(["train", "runs/job/best.yaml", cluster[0], f"train.steps={row['steps']}"]) == 0
+    assert (
+        forked(["train", "runs/job/best.yaml", cluster[0], f"train.steps={row['steps']}", "data.held_out=validation"])
+        == 0
+    )
     whole = json.loads(Path("runs/job-best/final/summary.json").read_text())
     assert (pooled["workers"], whole["workers"]) == (1, 4)
     assert pooled["loss"] == pytest.approx(whole["loss"], rel=1e-4)
     assert pooled["simulated_seconds"] == pytest.approx(whole["simulated_seconds"], rel=1e-6)
+
+
+@pytest.mark.slow
+def test_the_winner_is_chosen_on_validation_data_and_scored_on_test_data():
+    """The test labels are swapped, so the row that has learned the most has the worst test score."""
+    points = np.random.default_rng(0).normal(size=(400, 2))
+    for name, labels in (("train.csv", "ab"), ("test.csv", "ba")):
+        Path(name).write_text("x,y,label\n" + "".join(f"{x},{y},{labels[int(x > y)]}\n" for x, y in points))
+    Path("table.yaml").write_text(TABLE_JOB)
+    verdict, best = compare("table.yaml", "--hosts=2", "--bandwidth=100Mbit/s", "--methods=DDP,none")
+    ddp, winner = verdict["rows"]
+    assert verdict["best"] == winner["name"] == "No communication" and verdict["chosen_on_validation_data"]
+    assert winner["validation_score"] > ddp["validation_score"] and winner["score"] < min(0.2, ddp["score"])
+    assert verdict["speedup_range"] is None and "But DDP has a test accuracy of" in verdict["text"][1]
+    assert "held_out" not in best["data"] and "eval_test" not in best["run"]
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize("schedule", ["{name: exponential}", "{name: cosine, warmup: 450}"])
+def test_a_built_in_job_in_epochs_runs_through_its_whole_schedule_in_few_steps(schedule):
+    job = "digits", "name=job", "train={epochs: 20, orthogonalize: false}", f"optimizer.schedule={schedule}"
+    cluster = "model={name: mlp}", "--workers=2", "--bandwidth=1Gbit/s", "--model-size=500MB", "--methods=DDP"
+    verdict, _ = compare(*job, *cluster, "--shrink", "train.epochs=1")
+    lines = Path("runs/job", verdict["rows"][0]["runs"][0], "workers/0/metrics.jsonl").read_text().splitlines()
+    rates = [json.loads(line)["learning_rate"] for line in lines]
+    assert len(rates) < 20 and rates[-1] < 0.4 * max(rates)
 
 
 @pytest.mark.parametrize(

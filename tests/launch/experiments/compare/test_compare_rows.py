@@ -1,12 +1,21 @@
 """The settings and step counts that `gosgd compare` plans for each method, checked without training."""
 
+import math
+from types import SimpleNamespace
+
 import pytest
 import torch
 
 from gosgd.configs.loader import load, with_values
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.experiments.compare.planner import Planner
+from gosgd.launch.experiments.compare.baseline_search import BaselineSearch
+from gosgd.launch.experiments.compare.planner import JobTraits, Planner
+from gosgd.launch.experiments.compare.results import Result
 from gosgd.launch.experiments.compare.rows import LATE_POWERSGD, METHOD_NAMES, POWERSGD, select_rows
+from gosgd.launch.experiments.compare.schedules import RateCurve
+from gosgd.launch.experiments.compare.study import Outcome
+from gosgd.launch.experiments.report.run_reader import RunData
+from gosgd.launch.experiments.sweep.tuning import Metric
 from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.trainers.config import RunConfig
 
@@ -17,9 +26,8 @@ NODES = {"run.workers": 2, "train.replicate": 4, "data.batch_size": 16, "simulat
 
 def planner(*overrides, layout=None, **options):
     job = load("slow_cluster", ["train.steps=200", "simulate.jitter=0", "simulate.latency=0", *overrides], RunConfig)
-    return Planner(
-        job, FlatParameters(torch.nn.Linear(256, 256, bias=False, device="meta")), layout or {}, 1, **options
-    )
+    flat = FlatParameters(torch.nn.Linear(256, 256, bias=False, device="meta"))
+    return Planner(job, flat, JobTraits(layout or {}, **options))
 
 
 def planned(*overrides, **options):
@@ -92,7 +100,9 @@ def test_one_gpu_with_accumulation_has_the_steps_and_the_batch_of_ddp_after_as_m
 
 
 def test_a_pooled_baseline_keeps_its_global_batch_its_steps_and_its_time():
-    whole, pooled = (planned("simulate.workers_per_node=4", layout=NODES, can_pool=one) for one in (False, True))
+    whole, pooled = (
+        planned("simulate.workers_per_node=4", layout=NODES, batch_key=key) for key in (None, "data.batch_size")
+    )
     for name, run in pooled.items():
         batches = [one.run.workers * one.data.batch_size * one.train.grad_accum_steps for one in (run, whole[name])]
         assert batches[0] == batches[1] and run.train.steps == whole[name].train.steps
@@ -146,3 +156,44 @@ def test_other_methods_can_be_added_to_the_default_rows():
 def test_rows_are_selected_by_their_names_or_their_methods():
     names = ["ddp_bfloat16", "DDP PowerSGD", "async_diloco", "one gpu", "no communication", "fully_sync"]
     assert select_rows(names) == ["DDP (bfloat16)", POWERSGD, "Async DiLoCo", "One GPU", "No communication", "DDP"]
+
+
+def test_where_a_node_accumulates_faster_than_the_network_sends_it_replaces_the_rows_of_ddp():
+    rows = {row.method: row for row in planner("simulate.workers_per_node=4").rows(select_rows([]))}
+    full = rows["One node (full batch)"]
+    assert (full.steps, full.batches, full.settings["train.grad_accum_steps"]) == (100, 8, 2)
+    assert [name for name, row in rows.items() if full.outruns(row)] == ["DDP", "DDP (bfloat16)"]
+    fast = planner("simulate.bandwidth=100Gbit/s").rows(select_rows([]))
+    assert not any(one.outruns(other) for one in fast for other in fast)
+
+
+@pytest.mark.parametrize("needed", [1.1, 2.2, 5.5, 11, 15])
+def test_a_baseline_whose_score_misleads_the_estimates_is_still_bisected(needed):
+    made, tried = planner("run.workers=16"), []
+
+    def result(factor, method="One GPU"):
+        loss = 0.0 if factor >= needed else 1 + 1 / factor**8  # each short run suggests that little more is needed
+        run = RunData(method, {}, summary={"loss": loss})
+        return Result(method, made.row(method, factor), Outcome([run]), Metric("loss", False))
+
+    winner = Result("GoSGD", made.row("GoSGD"), Outcome([RunData("", {}, summary={"loss": 1})]), Metric("loss", False))
+    search, attempts = BaselineSearch(SimpleNamespace(planner=made), [result(1)], winner), {1.0: result(1)}
+    search._narrow("One GPU", attempts, lambda factor: tried.append(factor) or result(factor))
+    low, high = search._bracket(attempts)
+    assert low < needed <= high <= 4 / 3 * low and len(tried) <= 5
+
+
+def curve(steps, rate):
+    return RateCurve(steps, [(step / steps, rate(step)) for step in range(steps)])
+
+
+@pytest.mark.parametrize("steps", [7, 30, 400])
+def test_learning_rates_follow_a_schedule_only_if_they_cover_all_of_it(steps):
+    def rate(progress):
+        return min(10 * progress + 0.01, (1 + math.cos(math.pi * progress)) / 2)
+
+    whole = curve(100, lambda step: rate(step / 100))
+    assert curve(steps, lambda step: 3 * rate(step / steps)).follows(whole)
+    assert not curve(steps, lambda step: rate(step / 100)).follows(whole)
+    assert not curve(steps, lambda step: 0.01).follows(whole)
+    assert curve(steps, lambda step: rate(step / steps / 20)).ends_in_warmup and not whole.ends_in_warmup

@@ -34,6 +34,16 @@ def document(capsys, *arguments):
     return json.loads(capsys.readouterr().out)
 
 
+def test_copies_between_hosts_are_counted_apart_from_those_within_one(here, capsys):
+    # Workers 0 to 3 share a host. Gossip at the distances 1, 2 and 4 leaves it from one, two and four of them.
+    expected = {"ring": 2 / 4, "persyn": 2 * 7 / 8 / 4, "gosgd_uniform": 4 / 7, "gosgd": 7 / 12, "async_diloco": 4}
+    arguments = "--workers=8", "--hosts=2", "--rhos=1", f"--methods={','.join(expected)},easgd_async"
+    *runs, server = document(capsys, *arguments)["runs"]
+    assert {run["method"]: run["messages_between_hosts"] for run in runs} == pytest.approx(expected)
+    assert server["messages_between_hosts"] == server["messages"]
+    assert main([*SMALL, "--hosts=3"]) == 2 and "expected a divisor of the 4 workers" in capsys.readouterr().err
+
+
 def test_table_shows_simulated_error_theoretical_error_and_message_count(here, capsys):
     methods = ["--methods", "gosgd_uniform,persyn"]
     assert main(["consensus", "--dim", "20", "--steps", "200", "--repeats", "10", "--rhos", "0.4", *methods]) == 0

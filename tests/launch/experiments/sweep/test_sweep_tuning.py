@@ -157,6 +157,19 @@ def test_hyperparameter_selection_is_independent_of_test_labels():
 
 
 @pytest.mark.slow
+def test_the_best_tuned_variant_is_named_by_its_trials_and_not_by_the_test_set():
+    variants = "variants: {trained: {tune: {optimizer.lr: [0.3]}}, untrained: {tune: {optimizer.lr: [1e-6]}}}"
+    Path("study.yaml").write_text(TABLE + variants)
+    write_table("train.csv", 0)
+    write_table("test.csv", 1, labels=("yes", "no"))
+    sweep("study.yaml")
+    accuracies = {row["variant"]: float(row["accuracy"]) for row in rows()}
+    assert accuracies["trained"] < accuracies["untrained"]
+    page = Path("out/report.html").read_text()
+    assert "highest mean validation accuracy: trained" in page and f"{accuracies['trained']:.2%} on test data" in page
+
+
+@pytest.mark.slow
 def test_best_checkpoint_is_selected_on_validation_set_and_evaluated_on_test_set(capsys):
     Path("study.yaml").write_text(TABLE + MONITOR + "run.eval_every: 10\ntune: {optimizer.lr: [0.3]}")
     write_table("train.csv", 0)
