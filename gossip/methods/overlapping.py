@@ -11,7 +11,7 @@ from torch import Tensor
 from gosgd.gossip.communication_matrices import Mix, MixingRule
 from gosgd.gossip.methods.collective import Collective, CollectiveSnapshots
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.methods.overlapping_config import OverlappingConfig
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig, keeps_overwrites
 from gosgd.gossip.rules.execution.rule_mixing import RuleMixing
 from gosgd.gossip.runtime.devices.transfer_pipeline import needs_pipeline
 from gosgd.gossip.schedules.block_mixing import BlockMixing, PendingTransfer
@@ -166,9 +166,10 @@ class Overlapping(Collective):
         return {"overlap": shard.group_with_replicas(workers, timeout=options.collective_timeout(), high_priority=True)}
 
     def _weights_ready(self) -> None:
-        if self.loads.adopt is None and (self._rules is not None or "overlap" in self.side_groups):
+        if self.loads.adopt is None and ((rules := self._rules) is not None or "overlap" in self.side_groups):
             self.loads.adopt = self._adopt_loads
-            self.loads.keeps_overwrites = self._rules is None  # a delayed average sums to zero over the workers
+            # The result of a delayed average sums to zero over the workers.
+            self.loads.keeps_overwrites = rules is None or keeps_overwrites(rules.rule, rules.compression)
         super()._weights_ready()
         if (group := self.side_groups.get("overlap")) is not None and not isinstance(self._mixing, DelayedMixing):
             # NCCL connects lazily in a group's first operation, so warm up with a collective that all ranks join.

@@ -23,6 +23,17 @@ def global_evaluation_advice(share: float) -> str:
     )
 
 
+def keeps_overwrites(rule: UpdateRule, compression: Compression | None) -> bool | None:
+    """Return whether a rule keeps the weights that all workers overwrite in place, or None if that is not known."""
+    if isinstance(rule, DiLoCo) and ((rule.outer_lr, rule.outer_momentum) != (1, 0) or rule.merge_alpha):
+        return False
+    if type(rule) in (DiLoCo, MeanUpdate):
+        return compression is None or not compression.delays_updates
+    if type(rule) is Scaffold:
+        return rule.global_lr == 1
+    return type(rule) in (UpdateRule, GradientTracking) or None
+
+
 class OverlappingConfig(CollectiveConfig):
     """Base of the options of the synchronous methods that stream, overlap and compress.
 

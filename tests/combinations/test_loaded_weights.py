@@ -82,9 +82,19 @@ def test_loaded_weights_stay_loaded(start, subtests, name, load, workers):
         assert distance(team.ask("close"), loaded(2)) < 1e-5
 
 
+KEEP_RESETS = {
+    **dict.fromkeys(["persyn", "streamed_persyn", "streamed_matrix", "tracking", "scaffold"], 1e-5),
+    **dict.fromkeys(["downpour", "downpour_sum", "ring_float16", "ring_int8", "ring_modulo"], 1e-5),
+    # The reset is compressed like an update, and is about 20 times as large.
+    **{"persyn_bfloat16": 1e-3, "persyn_int8": 2e-3, "persyn_int2": 0.3, "overlapped_modulo": 0.03},
+}
+MAY_UNDO_RESETS = ("choco_sign", "choco_top_k", "choco_from_weights", "median", "relay_sum", "fedprox", "sparse_loco")
+"""Rules for which gosgd cannot prove that a reset goes wrong."""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)
-@pytest.mark.in_ci("streaming_diloco", "gosgd")
+@pytest.mark.in_ci("streaming_diloco", "gosgd", "scaffold")
 def test_habits_get_no_warning_and_a_reset_works_or_stops_the_job(start, name):
     team = start(EXCHANGES[name])
     for habit in ("clip", "prune", "perturb_and_restore", "evaluate_other_weights"):
@@ -94,9 +104,27 @@ def test_habits_get_no_warning_and_a_reset_works_or_stops_the_job(start, name):
     team.ask("reset")
     if any(errors := team.ask("train_until_stopped", 24, 0.0)):
         assert all("add loaded_weights to run.allow" in error for error in errors)
-        assert name not in ("persyn", "streamed_persyn", "streamed_matrix")
+        assert name not in (*KEEP_RESETS, *MAY_UNDO_RESETS)
         return
-    assert distance(team.ask("close"), {"head.weight": 0}) < 1e-5
+    error = distance(team.ask("close"), {"head.weight": 0})
+    assert name in ("fedprox", "sparse_loco") or error < KEEP_RESETS.get(name, 1e-5)
+    assert any(team.ask("warnings")) == (name in MAY_UNDO_RESETS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("periods", [{}, {"n_push": 1, "n_fetch": 1}, {"n_push": 30, "n_fetch": 30}])
+@pytest.mark.in_ci("periods0")
+def test_downpour_keeps_a_roll_back_in_place_that_a_fast_worker_makes_first(start, periods):
+    team = start({"method": "downpour", **periods})
+    take_turns(team, 30, 1.0)
+    take_turns(team, 30)
+    target = take_turns(team, 1)[0]
+    target = {"head.weight": 0 * target["head.weight"], "body.weight": 1.02 * target["body.weight"]}  # one is no jump
+    for worker in team.workers:
+        worker.ask("train", 8, 0.0)
+        worker.ask("overwrite", target)
+        worker.ask("train", 30, 0.0)
+    assert distance(team.ask("close"), target) < 1e-5
     assert not any(team.ask("warnings"))
 
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from gosgd.gossip.methods.collaborators.participant import Participant
 from gosgd.gossip.weights.loaded_weights import LoadWatch
+from gosgd.gossip.weights.weight_jumps import Jumps
 
 
 class LoadHandler:
@@ -13,7 +14,8 @@ class LoadHandler:
         adopt: adapts that state to `LoadWatch.loads`, and returns the tensors for which this was possible. Its second
             argument says whether training is over.
         are_kept: whether weights that all workers load during training stay loaded.
-        keeps_overwrites: whether weights that all workers overwrite in place stay too.
+        keeps_overwrites: whether weights that all workers overwrite in place stay too, or None if that is not known.
+        adopts_overwrites: whether those count as loads. The method must call `settle_overwrites` before each exchange.
         has_outer_optimizer: whether the method moves the weights by another multiple of the mean update than 1.
         watch: notices loads, from `begin` on.
     """
@@ -21,7 +23,8 @@ class LoadHandler:
     def __init__(self, exchange: Participant) -> None:
         self._exchange = exchange
         self.adopt: Callable[[dict[int, bool], bool], list[int]] | None = None
-        self.are_kept, self.keeps_overwrites, self.has_outer_optimizer = True, False, False
+        self.keeps_overwrites: bool | None = False
+        self.are_kept, self.adopts_overwrites, self.has_outer_optimizer = True, False, False
         self.watch: LoadWatch | None = None
 
     def begin(self) -> None:
@@ -46,24 +49,32 @@ class LoadHandler:
             self.reject(f"weights were loaded around step {exchange.steps}")
         elif unkept and (is_last or not ends_step or not rejects_loads):
             watch.warn(f"weights were loaded at step {exchange.steps}")
-        if ends_step and (jumped := watch.end_step(is_last)):
-            self._report_jumps(jumped, is_last)
+        if ends_step and (jumps := watch.end_step(is_last)):
+            self._handle_jumps(jumps, is_last)
+
+    def settle_overwrites(self) -> None:
+        """Examine the steps so far at once. This waits for the device."""
+        if self.watch is not None and (jumps := self.watch.jumps.examine_now()):
+            self._handle_jumps(jumps, is_last=False)
 
     def settle_if_new(self) -> None:
         if self.watch is not None and self.watch.has_new_loads:
             self.settle(ends_step=False)
 
-    def _report_jumps(self, indices: list[int], is_last: bool) -> None:
+    def _handle_jumps(self, jumps: Jumps, is_last: bool) -> None:
         """A parameter that no optimizer trains, such as an EMA, can only change outside the optimizer."""
-        optimizers = self._exchange.added.tensors.optimizers
+        optimizers, tensors = self._exchange.added.tensors.optimizers, self._exchange.flat.tensors
         trained = {id(one) for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}
-        tensors = [self._exchange.flat.tensors[index] for index in indices]
-        names = [tensor.name for tensor in tensors if not trained or id(tensor.whole) in trained]
+        changed = [index for index in jumps if not trained or id(tensors[index].whole) in trained]
+        names = [tensors[index].name for index in changed if jumps[index]]
         if not names or self.keeps_overwrites:
+            return
+        can_adopt = self.adopts_overwrites and trained and not self._exchange.tracer.on
+        if can_adopt and self.adopt is not None and self.adopt(dict.fromkeys(changed, True), is_last):
             return
         event = f"{names[0]!r} was changed abruptly outside the optimizer"
         # Without an optimizer, the change may be the training itself. In `close`, an error would cost the whole model.
-        if not trained or (is_last and not self.has_outer_optimizer):
+        if self.keeps_overwrites is None or not trained or (is_last and not self.has_outer_optimizer):
             self.warn(event)
             return
         self._exchange.job.checks.fail(
