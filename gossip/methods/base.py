@@ -195,7 +195,9 @@ class Exchange(ABC):
         Raises:
             UserError: the state belongs to another method.
         """
-        if state:
+        if self.traits.rejoins and state.keys() == {"job_step"}:
+            self.counter.loaded_job_step = state["job_step"]
+        elif state:
             raise UserError(
                 f"cannot load the state with the keys {sorted(state)} into {type(self).__name__}, which keeps no state;"
                 " is the checkpoint from another method?"
