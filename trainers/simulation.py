@@ -40,7 +40,6 @@ def check_simulation(run: RunConfig) -> None:
             f"the custom exchange.method {run.exchange.method} cannot run in simulated time; use a built-in method,"
             " write yours as an exchange.rule for exchange.method=matrix or p2p, or set simulate=null"
         )
-    get_method_options(run).check_simulated_time()
     ComputationTimes(run.simulate, workload_of(run, get_method_options(run)))
 
 

@@ -44,6 +44,4 @@ def reserve_shared_memory(job: Job, traits: MethodTraits, options: MethodConfig,
 
 
 def vector_spec(options: MethodConfig, flat: FlatParameters, slots: int = 0) -> VectorSpec:
-    # Peers compare this hash on joining. Include the block count, since all must split the weights the same way.
-    fingerprint = flat.fingerprint ^ options.chosen_blocks()
-    return VectorSpec(flat.dimension, flat.vector.dtype, slots, fingerprint, options.blocks_of(flat.dimension))
+    return VectorSpec(flat.dimension, flat.vector.dtype, slots, flat.fingerprint, options.blocks_of(flat.dimension))

@@ -91,10 +91,6 @@ class MethodConfig(Config):
         """Return a simulation of how far the workers' weights drift apart. Override this if mixing is stateful."""
         return Simulation(self.exchanges(settings.workers), settings)
 
-    def for_error_estimate(self, dimension: int) -> Self:
-        """Return options that give a tiny model the steady-state consensus error of one with `dimension` elements."""
-        return self
-
     @classmethod
     def at_rate(cls, rate: float) -> dict[str, Any]:
         """Return the options that give `rate` exchanges per worker and step, or {} if the rate is not adjustable."""
@@ -111,10 +107,6 @@ class MethodConfig(Config):
     def streamed_blocks(self) -> int:
         """Return the number of blocks that a synchronous method exchanges at different steps."""
         return 1
-
-    def has_global_weights(self) -> bool:
-        """Return whether the method accepts `evaluate: global`."""
-        return False
 
     def evaluates_global_weights(self) -> bool:
         return False
@@ -136,14 +128,6 @@ class MethodConfig(Config):
         """Return a note to print with cost estimates, saying which value they assume for an `auto` option, if any."""
         return ""
 
-    def decisions(self) -> dict[str, Any]:
-        """Return the resolved values of `auto` options that a checkpoint must preserve; none by default."""
-        return {}
-
-    def resumed(self, decisions: Mapping[str, Any]) -> Self:
-        """Override this to return options with `auto` values resolved as in the checkpoint that saved `decisions`."""
-        return self
-
     def highest_rate(self, workers: int) -> float:
         """Return the maximum number of exchanges per worker and step."""
         return 1 / max(1, self.exchange_delay())
@@ -164,10 +148,6 @@ class MethodConfig(Config):
     def for_gpu_hosts(self, dimension: int) -> Self:
         """Return the options that size the buffers in host memory, if the job runs on the GPUs of several hosts."""
         return self
-
-    def chosen_blocks(self) -> int:
-        """Return the user's requested number of weight blocks, or 0 (the default) to derive it from the model size."""
-        return 0
 
     def message_memory(self) -> str:
         """Return where workers on GPUs store their messages: `auto`, `device` or `host`."""
@@ -193,17 +173,6 @@ class MethodConfig(Config):
     def copies_on_device(self, dimension: int) -> float:
         """Return the memory overhead that must be on the model's device, in multiples of the model size."""
         return 0.0 if self.message_slots(dimension) else self.copies(dimension)
-
-    def message_bytes(self, dimension: int, dtype: torch.dtype) -> int:
-        """Return the size in bytes of a message that carries `dimension` weights."""
-        return dimension * dtype.itemsize
-
-    def check_simulated_time(self) -> None:
-        """Override this no-op to reject options that cannot run on a simulated clock.
-
-        Raises:
-            UserError: an option depends on wall-clock time.
-        """
 
     def warnings(self, workers: int) -> list[str]:
         """Return warnings about options that are valid for this number of workers, but probably a mistake."""

@@ -4,7 +4,7 @@ import math
 from typing import Any, Literal
 
 from gosgd.gossip.compression.loading import NO_COMPRESSION, Compression
-from gosgd.gossip.methods.method_config import CollectiveConfig
+from gosgd.gossip.methods.method_config import CollectiveConfig, MethodConfig
 from gosgd.gossip.rules import ChocoTopK, DiLoCo, FedProx, GradientTracking, Scaffold, UpdateRule
 from gosgd.gossip.rules.choco import Choco
 from gosgd.gossip.rules.diloco import MeanUpdate
@@ -14,6 +14,10 @@ from gosgd.utils.errors import UserError
 _STATE_COPIES = {DiLoCo: 2, Choco: 2, MeanUpdate: 1, FedProx: 1, GradientTracking: 2, Scaffold: 3}
 COSTLY_SHARE = 0.1
 """If evaluations take more of a job's time, `evaluate: global` is advised."""
+
+
+def could_evaluate_global_weights(options: MethodConfig) -> bool:
+    return isinstance(options, OverlappingConfig) and options.has_global_weights() and options.evaluate == "mean"
 
 
 def global_evaluation_advice(share: float) -> str:

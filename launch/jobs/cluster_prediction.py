@@ -75,7 +75,6 @@ def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, fla
 
 def step_cost(dry_run: DryRun, exchange: MethodConfig) -> StepCost:
     """Apply the method's cost model to a new dry run; see `predict`."""
-    exchange.check_simulated_time()
     if exchange.averages_gradients:
         dry_run = dry_run.of_trained_tensors(exchange)
     if cost_model := _COST_MODELS.get(type(exchange)):

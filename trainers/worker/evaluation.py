@@ -11,7 +11,11 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.overlapping_config import COSTLY_SHARE, global_evaluation_advice
+from gosgd.gossip.methods.overlapping_config import (
+    COSTLY_SHARE,
+    could_evaluate_global_weights,
+    global_evaluation_advice,
+)
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.sharded_replicas import Shard
@@ -64,9 +68,7 @@ class ConsensusEvaluation:
         self._may_advise_sharding = (
             exchange.traits.collective and exchange.job.workers > 1 and evaluator.sharding is None
         ) and not exchange.job.clock.simulated  # evaluations take no simulated time
-        self._may_advise_global = (
-            exchange.options.has_global_weights() and not exchange.options.evaluates_global_weights()
-        )
+        self._may_advise_global = could_evaluate_global_weights(exchange.options)
         self.monitor = (
             None
             if options.monitor is None

@@ -108,6 +108,7 @@ class AsyncDiLoCoConfig(MethodConfig):
         return OuterRule(lr, momentum, self.error_feedback, orthogonalize)
 
     def decisions(self) -> dict[str, Any]:
+        """Return the resolved values of `auto` options, which a checkpoint must preserve."""
         return {"orthogonalize": self.orthogonalizes}
 
     def resumed(self, decisions: Mapping[str, Any]) -> Self:

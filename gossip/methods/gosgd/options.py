@@ -232,17 +232,6 @@ class GoSGDConfig(MethodConfig):
         """Return the maximum push rate, normally one message to every peer per step."""
         return 1.0 if self.peers == ADAPTIVE else min(float(workers - 1), _MAX_RHO)
 
-    def message_bytes(
-        self,
-        dimension: int,
-        dtype: torch.dtype,
-        buffers: int = 0,
-        for_scaling: bool = False,
-        tensor_starts: Sequence[int] = (),
-    ) -> int:
-        """Return the message size in bytes. See `VectorSpec` for the arguments."""
-        return self.message_spec(dimension, dtype, buffers, tensor_starts).message_bytes(for_scaling)
-
     def message_spec(
         self, dimension: int, dtype: torch.dtype, buffers: int = 0, tensor_starts: Sequence[int] = ()
     ) -> VectorSpec:
@@ -275,6 +264,7 @@ class GoSGDConfig(MethodConfig):
         return GossipSimulation(self.first_rho, settings, chooser(self.peers), proportional=self.peers != UNIFORM)
 
     def for_error_estimate(self, dimension: int) -> Self:
+        """Return options that give a tiny model the steady-state consensus error of one with `dimension` elements."""
         # Without message delays, all streams have the same steady-state error. Two blocks are the fastest to simulate.
         return self.model_copy(update={"blocks": min(2, self.blocks_of(dimension))})
 

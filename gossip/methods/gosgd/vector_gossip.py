@@ -20,7 +20,6 @@ from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.base import check_state, log
-from gosgd.gossip.methods.construction import vector_spec
 from gosgd.gossip.methods.gosgd.algorithm import PushSum
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, AutomaticRate, assumed_message_cost_s
 from gosgd.gossip.methods.gosgd.compensation import Compensation
@@ -68,7 +67,7 @@ class VectorGossip(PeerExchange):
         flat = self.flat
         buffers = flat.dimension - flat.parameter_size
         spec = self.options.message_spec(flat.dimension, flat.vector.dtype, buffers, flat.parameter_starts)
-        fingerprint = vector_spec(self.options, self.flat).fingerprint
+        fingerprint = flat.fingerprint ^ self.options.chosen_blocks()  # peers must split the weights the same way
         if spec.wire_format is not None:  # a peer with another compressor would misread the messages
             fingerprint ^= spec.wire_format.fingerprint
         return replace(spec, slots=slots, fingerprint=fingerprint)

@@ -118,7 +118,9 @@ def _method_row(
         config = sized_options(config, flat.vector, simulate, workers)
     schedule = config.exchanges(workers)
     sent = messages(schedule, workers)
-    stationary_error = steady_state_error(config.for_error_estimate(1 if flat is None else flat.dimension), workers)
+    dimension = 1 if flat is None else flat.dimension
+    tiny_model_options = config.for_error_estimate(dimension) if isinstance(config, GoSGDConfig) else config
+    stationary_error = steady_state_error(tiny_model_options, workers)
     return {
         "exchange": name,
         "messages": sent,
@@ -138,7 +140,7 @@ def _bytes_per_step(config: MethodConfig, schedule: Schedule, workers: int, flat
     elif isinstance(config, FullySyncConfig) and (hook := config.hook_options()):
         message_bytes = sum(hook.all_reduces(flat.parameters, sys.maxsize)) + flat.vector[flat.parameter_size :].nbytes
     else:
-        message_bytes = config.message_bytes(flat.dimension, flat.vector.dtype)
+        message_bytes = flat.vector.nbytes
     nbytes = messages(schedule, workers) * message_bytes
     if isinstance(config, MatrixConfig):  # its all-reduce sums 16-bit weights in float32
         for rate, op in (move for rule in schedule for move in rule.moves()):

@@ -7,7 +7,12 @@ from typing import Any
 
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.methods.overlapping_config import COSTLY_SHARE, OverlappingConfig, global_evaluation_advice
+from gosgd.gossip.methods.overlapping_config import (
+    COSTLY_SHARE,
+    OverlappingConfig,
+    could_evaluate_global_weights,
+    global_evaluation_advice,
+)
 from gosgd.gossip.simulation.cluster import SimulatedCluster
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
@@ -123,7 +128,7 @@ def _evaluation_notes(method: MethodConfig, transfer_s: float, interval: int, st
         f" this job then takes {format_duration(total_s)} per step"
     )
     share = 1 - step_s / total_s
-    if share > COSTLY_SHARE and method.has_global_weights() and not method.evaluates_global_weights():
+    if share > COSTLY_SHARE and could_evaluate_global_weights(method):
         yield global_evaluation_advice(share)
 
 

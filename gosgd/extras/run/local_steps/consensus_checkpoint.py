@@ -12,7 +12,7 @@ from gosgd.extras.run.config import Steps
 from gosgd.extras.run.files.run_files import CheckpointFile
 from gosgd.extras.run.local_steps.training import Progress
 from gosgd.extras.run.ranks.status import Position
-from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods import AsyncDiLoCo, Exchange
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
 from gosgd.utils.checks import Checks
@@ -65,7 +65,7 @@ class ConsensusCheckpoint:
             "training": training,
             "progress": None if progress is None else [*progress.position, progress.batches, progress.accumulation],
             "began_at": self._file.run_began_at,
-            "decisions": exchange.options.decisions(),
+            "decisions": exchange.options.decisions() if isinstance(exchange, AsyncDiLoCo) else {},
         }
         file_format.to_tensor_file(about, state).write(self.path)
 
@@ -99,7 +99,7 @@ class ConsensusCheckpoint:
     def keep_decisions(self, exchange: Exchange) -> None:
         """Restore the options that the method has chosen automatically in the job that wrote the checkpoint."""
         about, state = file_format.read(self.path)
-        if about.method == exchange.traits.method:
+        if about.method == exchange.traits.method and isinstance(exchange, AsyncDiLoCo):
             exchange.options = exchange.options.resumed(state.get("decisions", {}))
 
     def read(self, exchange: Exchange) -> SavedConsensus:

@@ -105,7 +105,8 @@ def test_stats_report_bytes_and_message_distance_of_int8_message(workers):
     receiver.algorithm.receive()
     stats = receiver.stats()
     assert stats["merged_bytes"] == nbytes < 0.4 * flat.vector.nbytes
-    assert sender.options.message_bytes(flat.dimension, torch.float32, flat.dimension - flat.parameter_size) == nbytes
+    spec = sender.options.message_spec(flat.dimension, torch.float32, flat.dimension - flat.parameter_size)
+    assert spec.message_bytes() == nbytes
     assert stats["message_distance"] == pytest.approx(distance, rel=0.15)
 
 
