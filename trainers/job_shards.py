@@ -4,9 +4,9 @@ import dataclasses
 from statistics import fmean
 from typing import Any
 
-from gosgd.gossip.methods import Exchange
+from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.gathering import gather
-from gosgd.trainers.config import RunConfig
+from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.data.base import Batches, CustomData, Data, split_options
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.shards import ShardContents, count_shard_samples, shard_indices
@@ -25,12 +25,12 @@ _NEEDS_ALL_SETS_SINCE = 14
 class JobShards:
     """Gathers and compares the workers' dataset statistics before training starts."""
 
-    def __init__(self, run: RunConfig, directory: RunDirectory, exchange: Exchange, data: Data) -> None:
+    def __init__(self, run: RunConfig, directory: RunDirectory, job: Job, data: Data) -> None:
         self._run = run
         self._directory = directory
         self._data = data
-        self._job = job = exchange.job
-        self._traits = exchange.traits
+        self._job = job
+        self._traits = get_method_traits(run)
         self._partition = split_options(run.data).partition
         is_first_process = job.shard is None or job.shard.index == 0
         self._writes_shard_file = job.rank == min(job.local_ranks) and is_first_process

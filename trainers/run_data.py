@@ -128,13 +128,7 @@ def store_pooled_target_scale(data: Data, directory: RunDirectory, scale: Target
     store_encoding(directory, data.encoding().to_json())
 
 
-def load_pooled_target_scale(data: Data, directory: RunDirectory) -> None:
-    """Load the regression targets' mean and std over all workers, which this DDP group's first process saved."""
-    if data.preprocessing.target_scale is not None and (encoding := stored_encoding(directory)) is not None:
-        _set_target_scale(data, encoding.preprocessing.target_scale)
-
-
-def _set_target_scale(data: Data, target_scale: TargetScale | None) -> None:
+def _set_target_scale(data: Data, target_scale: TargetScale) -> None:
     data.preprocessing = data.preprocessing.model_copy(update={"target_scale": target_scale})
 
 

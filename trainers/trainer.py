@@ -1,167 +1,106 @@
-"""The built-in training loop, for the data, model, task and optimizer that a YAML file names."""
+"""The built-in trainer: the training loop of a job that names its data, model and optimizer in the YAML file.
 
-from collections.abc import Sequence
-from types import FrameType
-from typing import cast
+It is an ordinary `loop`. The `worker` exchanges, logs, evaluates and checkpoints between the steps.
+"""
+
+import contextlib
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
-from gosgd import gossip
-from gosgd.gossip.communication.membership.member import WorkerId
-from gosgd.gossip.methods.replication import Replication
-from gosgd.gossip.runtime.job import Job
-from gosgd.regularizers import Regularizer
-from gosgd.trainers import tasks
-from gosgd.trainers.checkpoints.model_inputs import describe_model_inputs
-from gosgd.trainers.config import RunConfig, get_method_traits
-from gosgd.trainers.data.base import Batches, Data
-from gosgd.trainers.evaluation.task_evaluator import TaskEvaluator
-from gosgd.trainers.job_shards import JobShards
-from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.balanced_step import BalancedTrainer
-from gosgd.trainers.local_step.device_and_threads import choose_device
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
-from gosgd.trainers.run_data import load_pooled_target_scale, load_worker_data
-from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.shared_batches import check_stream, pool_batches
-from gosgd.trainers.tasks import Task
-from gosgd.trainers.torch_settings.profiling import StepProfiler
-from gosgd.trainers.worker.replicated_state import ReplicatedState
-from gosgd.trainers.worker_assembly import WorkerAssembly, create_profiler
-from gosgd.utils.stop_signals import handle_stop_signals
+from gosgd.gossip.weights.hidden_matrices import observe_eagerly
+from gosgd.trainers.config import RunConfig
+from gosgd.trainers.data.batch import Batch
+from gosgd.trainers.local_step.components import Components, build_optimizer, maybe_compile
+from gosgd.trainers.loop.worker import Worker
+from gosgd.trainers.optim import learning_rate_schedule
+from gosgd.trainers.optim.learning_rate_schedule import LearningRateScheduler
+from gosgd.trainers.optim.unfrozen_layers import UnfrozenLayers
+from gosgd.trainers.tasks import LanguageModel
+from gosgd.trainers.torch_settings.precision import Precision
+from gosgd.utils.compile_with_fallback import log_compilation_start
 
 
-def _assemble(run: RunConfig, directory: RunDirectory, job: Job) -> tuple[Data, WorkerAssembly]:
-    """Build the data, the model and the regularizers, and connect them to the job. Every process does this."""
-    device = choose_device(run, job)
-    data = load_worker_data(run, directory, job, device)
-    if run.train.shard == 1:
-        model = build_initial_model(run, data, device)
-    else:
-        from gosgd.trainers.local_step.model_sharding import build_sharded_model  # importing FSDP2 takes a second
-
-        model, job = build_sharded_model(run, data, job, device, get_method_traits(run))
-    regularizers = regularizer_setup.build(run, model, data)
-    return data, WorkerAssembly(run, directory, job, device, model, regularizers, data.batch_size)
+def train(worker: Worker, run: RunConfig, components: Components) -> None:
+    trainer = Trainer(worker, run, components)
+    for _ in worker.steps():
+        trainer.step()
 
 
-def _connect_batches(run: RunConfig, job: Job, worker_id: WorkerId, batches: Batches) -> None:
-    pool_batches(run, job, worker_id.generation, batches)
-    if batches.loader_position is not None:
-        check_stream(job, batches.loader_position)
+class Trainer:
+    def __init__(self, worker: Worker, run: RunConfig, components: Components) -> None:
+        self.worker, self.options = worker, run.train
+        self.bare_model, self.regularizers, self.task, self.batches, evaluator = components
+        worker.batches(self.batches)
+        self.optimizer = build_optimizer(run, self.bare_model, self.regularizers)
+        self.unfrozen_layers = UnfrozenLayers(run.optimizer, self.optimizer, self.bare_model)
+        schedule = learning_rate_schedule.build(run.optimizer.schedule)
+        self.learning_rate = LearningRateScheduler(self.optimizer, schedule, worker.total_steps)
+        self.precision = Precision(run.train.precision, worker.device)
 
+        state = {"scaler": self.precision.scaler, "unfrozen_layers": self.unfrozen_layers}
+        modules = [self.bare_model, *self.regularizers]
+        model, *_ = worker.attach(modules, self.optimizer, evaluate=evaluator, state=state)
+        self.model = maybe_compile(model, run.train.compile)
+        # Compile the language model loss too, because eager mode stores several copies of the large logits.
+        self.loss = maybe_compile(self.task.loss, isinstance(self.task, LanguageModel) and run.train.compile)
+        self._parameters = [parameter for module in modules for parameter in module.parameters()]
+        self._layers = [layer for module in self.bare_model.modules() if (layer := [*module.parameters(False)])]
+        self._is_first_pass = True
 
-class BuiltinRunner:
-    """Runs the built-in training loop in one worker, as `LoopRunner` runs a user's `loop`.
+    def step(self) -> None:
+        worker = self.worker
+        self.optimizer.zero_grad()
+        for weight in worker.micro_batches():
+            with worker.retry_out_of_memory():
+                self._accumulate_gradient(next(self.batches), weight)
+        self.unfrozen_layers.add_new()
+        self.learning_rate.set(worker.step)  # only now, because a worker of `balanced_sync` may have caught up
+        with worker.profile("optimizer"):
+            self._clip()
+            self.precision.step(self.optimizer)
 
-    Args:
-        job: rank, world size and device of this worker.
-        resume: whether to resume from the newest checkpoint.
+    def _accumulate_gradient(self, batch: Batch, weight: float | Tensor) -> None:
+        """`weight` is the batch's share of the step's samples or tokens, so the gradient is that of one large batch."""
+        task = self.task
+        if self._is_first_pass:
+            self._observe_first_pass(batch)
+        self.batches.mask_padding(batch)
+        with self.worker.profile("forward"):
+            with self.precision.forward(), contextlib.ExitStack() as contexts:
+                for regularizer in self.regularizers:
+                    contexts.enter_context(regularizer.average_passes())
+                outputs = task.forward(self.model, batch)
+                loss = self.loss(outputs, batch)
+            if isinstance(denominator := task.weight(batch), Tensor):
+                loss = torch.where(denominator > 0, loss, 0.0)  # the mean loss is NaN if all targets are ignored
+            penalties = [regularizer(task.regularizer_targets(batch)) for regularizer in self.regularizers]
+            total_loss = loss * weight if isinstance(weight, Tensor) or weight != 1 else loss
+            for penalty, penalty_weight in zip(penalties, self.batches.penalty_weights, strict=True):
+                total_loss = total_loss + penalty * penalty_weight
+        self.worker.backward(self.precision.scaler.scale(total_loss))
 
-    Raises:
-        UserError: the data, the model or another component cannot be built.
-    """
+        with torch.no_grad():
+            count = task.count(batch)
+            sums = {**task.metrics(outputs, batch), "loss": loss * count}
+            for index, penalty in enumerate(penalties):
+                sums[f"regularizers/{index}"] = penalty.float() * count
+            self.worker.log_sums(sums, count)
 
-    def __init__(self, run: RunConfig, directory: RunDirectory, job: Job, resume: bool) -> None:
-        self.run = run
-        self.directory = directory
-        self.data, assembly = _assemble(run, directory, job)
-        assert assembly.exchange is not None, "a follower runs `run_ddp_follower`"
-        self.exchange = assembly.exchange
-        self.job = job = self.exchange.job
-        model, regularizers, device, shard = assembly.model, assembly.regularizers, assembly.device, assembly.shard
-        data_shards = JobShards(run, directory, self.exchange, self.data)
-        data_shards.record()
-        data_shards.pool_target_scale()
-        batches = worker_batches(run, self.data, assembly.sampler_id, job.workers, shard.index)
-        data_shards.sync_epoch_length(batches)
-        data_shards.check_same_samples(batches)
-        _connect_batches(run, job, assembly.sampler_id, batches)
-        profile = create_profiler(run, directory, job)
-        task = tasks.build(run.task, self.data)
-        self.exchange.watches_loads = ":" in run.model.name or not type(task).__module__.startswith("gosgd.")
-        self.local: LocalTrainer
-        if self.exchange.traits.divides_batches:
-            balanced_sync = cast(gossip.BalancedSync, self.exchange)
-            self.local = BalancedTrainer(
-                balanced_sync, run, model, batches, self.data.batch_size, regularizers, profile, task
-            )
-        elif (replication := assembly.replication) is None:
-            wrapped_model = self.exchange.wrap(model)
-            self.local = LocalTrainer(run, wrapped_model, model, batches, device, regularizers, profile, task, shard)
-        else:
-            replication.share((tuple(assembly.sampler_id), None if run.train.epochs is None else batches.job_epoch))
-            self.local = ReplicatedTrainer(replication, run, model, batches, device, regularizers, profile, task)
-        assembly.overlap(self.local.optimizer)
+    def _observe_first_pass(self, batch: Batch) -> None:
+        """Muon and `train.orthogonalize` find the hidden matrices in a forward pass, which must not be compiled."""
+        self._is_first_pass, is_compiled = False, bool(self.options.compile)
+        with self.precision.forward():
+            observe_eagerly(self.bare_model, lambda: self.task.forward(self.bare_model, batch), is_compiled)
+        if is_compiled:
+            log_compilation_start("the model")
 
-        self.local.model_metadata = describe_model_inputs(run, self.data).metadata()
-        held_out_sets = data_shards.held_out_sets()
-        evaluator = TaskEvaluator(run, directory, self.exchange, self.local, self.data, held_out_sets, assembly.writers)
-        self.services = assembly.create_services(run, self.local, evaluator, resume)
-
-    def work(self) -> bool:
-        """Train until the last step or a stop signal. The last worker to finish saves the averaged model.
-
-        Returns:
-            Whether the training is complete.
-        """
-        with self.services.running():
-            handle_stop_signals(self.interrupt)  # which a subclass may override
-            for position in self.services.steps():
-                self.local.step(position)
-        return self.services.is_complete
-
-    def interrupt(self, number: int, frame: FrameType | None) -> None:
-        self.services.interrupt(number, frame)
-
-    @property
-    def final_checkpoint_failed(self) -> bool:
-        return self.services.final_checkpoint_failed
-
-
-class ReplicatedTrainer(ReplicatedState, LocalTrainer):
-    """Trainer for a DDP group. Its first process broadcasts commands such as "step", which all processes execute."""
-
-    def __init__(
-        self,
-        replication: Replication,
-        run: RunConfig,
-        model: nn.Module,
-        batches: Batches,
-        device: torch.device,
-        regularizers: Sequence[Regularizer],
-        profile: StepProfiler | None,
-        task: Task,
-    ) -> None:
-        ddp_model = replication.wrap(model, run.train.find_unused_parameters)
-        super().__init__(run, ddp_model, model, batches, device, regularizers, profile, task, replication.shard)
-        self._replication = replication
-        replication.overlap(self.optimizer)
-
-    def step(self, step: int) -> None:
-        self.announce_step(step)
-        super().step(step)
-        self._replication.average_buffers()
-
-    def run_follower_loop(self) -> None:
-        """Execute the commands that the DDP group's first process broadcasts, until it signals the end of training."""
-        for position in self.follow():
-            self.step(position)
-
-
-def run_ddp_follower(run: RunConfig, directory: RunDirectory, job: Job) -> None:
-    """Entry point of a follower, which is any DDP process of a worker except the first."""
-    data, assembly = _assemble(run, directory, job)
-    replication, model, regularizers = assembly.replication, assembly.model, assembly.regularizers
-    assert replication is not None
-    leader_message: tuple[tuple[int, int], float | None] = replication.share()
-    sampler_id, epoch_batches = leader_message
-    batches = worker_batches(run, data, WorkerId(*sampler_id), job.workers, assembly.shard.index)
-    _connect_batches(run, job, WorkerId(*sampler_id), batches)
-    if epoch_batches is not None:
-        batches.job_epoch = epoch_batches
-    load_pooled_target_scale(data, directory)
-    task = tasks.build(run.task, data)
-    ReplicatedTrainer(replication, run, model, batches, assembly.device, regularizers, None, task).run_follower_loop()
-    batches.close()
+    def _clip(self) -> None:
+        clip, clip_layers = self.options.clip, self.options.clip_layers
+        if clip is not None or clip_layers is not None:
+            self.precision.scaler.unscale_(self.optimizer)
+        if clip_layers is not None:
+            for layer in self._layers:
+                nn.utils.clip_grad_norm_(layer, clip_layers)
+        if clip is not None:
+            nn.utils.clip_grad_norm_(self._parameters, clip)

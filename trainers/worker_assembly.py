@@ -1,4 +1,4 @@
-"""Puts a worker together, in the same way for the built-in trainer and for a user's `loop`."""
+"""Puts a worker together: its clock, exchange, process groups and services."""
 
 import contextlib
 import dataclasses
@@ -17,7 +17,7 @@ from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard, create_replica_group, create_subgroups
+from gosgd.gossip.weights.sharded_replicas import Shard, create_subgroups
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
@@ -38,7 +38,7 @@ _log = logging.getLogger("gosgd")
 _MASKS_ALL_LAYOUTS_SINCE = 13
 """The first version of the run directory whose regularizers leave out the padding of convolutions."""
 _FOLLOWER_TIMEOUT = timedelta(days=20)
-"""Followers wait on the CPU for a loop's `evaluate`, which has no time limit. They die with their leader."""
+"""Followers wait on the CPU for an evaluation, which has no time limit. They die with their leader."""
 
 
 class WorkerAssembly:
@@ -64,7 +64,7 @@ class WorkerAssembly:
         regularizers: Sequence[Regularizer],
         batch_size: int,
     ) -> None:
-        self.model, self.regularizers, self.device = model, regularizers, device
+        self._model = model
         self._directory = directory
         if directory.first_version() < _MASKS_ALL_LAYOUTS_SINCE:
             for regularizer in regularizers:
@@ -104,7 +104,7 @@ class WorkerAssembly:
                 )
         exchange.show = directory.add_notice
         exchange.snapshots.publish_regularly(False)  # only when the evaluating worker needs them
-        load_initial_personal_layers(run, self.model, exchange.flat, job.rank)
+        load_initial_personal_layers(run, self._model, exchange.flat, job.rank)
         shard = job.shard or Shard()  # the exchange sees a worker's FSDP2 processes, but not its followers
         # The restart counts of FSDP2 processes can differ if the worker was killed during start-up.
         (generation,) = shard.agree(exchange.me.generation)
@@ -123,14 +123,28 @@ class WorkerAssembly:
 
 def build_replication(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
     """Create the worker's DDP process group. Its first process also sets up weight averaging with other workers."""
-    job = dataclasses.replace(job, collective_timeout=get_method_options(run).collective_timeout())
-    get_method_traits(run).join_group_of_shards(job, device)
-    timeout = INTRA_WORKER_TIMEOUT if run.loop is None else _FOLLOWER_TIMEOUT
-    group = create_replica_group(run.train.replicate, timeout)
-    if run.loop is not None and group is dist.group.WORLD:  # which is left to the loop's own collectives
-        group = create_subgroups([dist.get_process_group_ranks(group)], timeout)
+    job = _join_default_group(run, job, device)
+    group = _create_groups(run.train.replicate, _FOLLOWER_TIMEOUT)  # the default group is left to the loop
     exchange_class = METHODS.get(run.exchange.method)
     return Replication(exchange_class, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
+
+
+def create_worker_group(run: RunConfig, job: Job, device: torch.device) -> dist.ProcessGroup:
+    """Return a new process group of this worker's processes. All processes of the default group must call this."""
+    _join_default_group(run, job, device)
+    return _create_groups(run.train.processes)
+
+
+def _create_groups(size: int, timeout: timedelta | None = None) -> dist.ProcessGroup:
+    firsts = range(0, dist.get_world_size(), size)
+    return create_subgroups([list(range(first, first + size)) for first in firsts], timeout)
+
+
+def _join_default_group(run: RunConfig, job: Job, device: torch.device) -> Job:
+    job = dataclasses.replace(job, collective_timeout=get_method_options(run).collective_timeout())
+    if not dist.is_initialized():
+        get_method_traits(run).join_group_of_shards(job, device)
+    return job
 
 
 def create_profiler(run: RunConfig, directory: RunDirectory, job: Job) -> StepProfiler:

@@ -25,7 +25,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data import DATA
 from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
 
 _BATCH_SIZE = 16
 
@@ -61,7 +61,7 @@ def with_gosgd(root: Path, seed: int, given: Namespace) -> float:
     with tempfile.TemporaryDirectory() as folder:
         directory = RunDirectory(folder)
         directory.prepare(loaded, workers=1)
-        BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False).work()
+        Runner(loaded.config, directory, Job.from_environment(), resume=False).work()
         directory.release()
         return float(directory.stored_summary()["accuracy"])
 

@@ -20,7 +20,8 @@ from gosgd.trainers.data.base import ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model
+from gosgd.trainers.local_step.components import build_initial_model
+from gosgd.trainers.solo import SoloTrainer
 
 _WITHOUT_KERNEL = ("_record_function", "empty", "_unsafe_view", "promote_types")
 
@@ -59,11 +60,11 @@ def count(regularizer: str, overrides: Sequence[str] = (), side: int = 32, devic
     data = MapStyleData(RawData(source, source, 10), run.data).to(device)
     model = build_initial_model(run, data, data.device)
     batches = data.batches(rank=0, world_size=1, seed=0)
-    trainer = LocalTrainer(run, model, model, batches, data.device, regularizer_setup.build(run, model, data))
+    trainer = SoloTrainer(run, model, batches, data.device, regularizer_setup.build(run, model, data))
     for step in range(2):
         counter = OperationCounter()  # type: ignore[no-untyped-call, unused-ignore]
         with mock.patch.object(shade, "_compiled_loss", counter.formula), counter:
-            trainer.step(step)
+            trainer.step_at(step)
     return {"operations": counter.total, "compilable": counter.in_formula, "compilable_calls": counter.formula_calls}
 
 

@@ -20,10 +20,11 @@ from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData
 from gosgd.trainers.data.text.token_dataset import TokensConfig
 from gosgd.trainers.local_step import regularizer_setup
+from gosgd.trainers.local_step.components import build_initial_model, training_batches
 from gosgd.trainers.local_step.device_and_threads import choose_device
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
 from gosgd.trainers.models.gpt import Gpt, GptConfig
 from gosgd.trainers.run_data import load_run_data
+from gosgd.trainers.solo import SoloTrainer
 
 _MESSAGES_PER_STEP = 3
 _TOKENS = 1 << 24
@@ -43,15 +44,15 @@ class Trainer:
         self.exchange = slow_link_exchange(regularizer_setup.exchanged_modules(run, model, regularizers), compress)
         self.exchange.watches_loads = False  # as for every built-in model
         choose_device(run, self.exchange.job)
-        batches, task = worker_batches(run, data, self.exchange.me, 1), tasks.build(run.task, data)
-        self._local = LocalTrainer(run, self.exchange.wrap(model), model, batches, data.device, regularizers, task=task)
+        batches, task = training_batches(run, data, self.exchange.me, 1), tasks.build(run.task, data)
+        self._local = SoloTrainer(run, model, batches, data.device, regularizers, task=task)
         self.exchange.overlap(self._local.optimizer)
         self._log_every = run.run.log_every
         self._in_flight: Sequence[Loopback] = ()
 
     def step(self, messages: Sequence[Loopback] = ()) -> None:
         """Take a step, merge the messages of the previous one, and write these."""
-        self._local.step(self.exchange.steps)
+        self._local.step_at(self.exchange.steps)
         self.exchange.step()
         for message in self._in_flight:
             message.merge()
@@ -59,7 +60,7 @@ class Trainer:
         for message in messages:
             message.write()
         if self.exchange.steps % self._log_every == 0:
-            print(self._local.figures(), self.exchange.payload.monitor.stats())
+            print(self._local.state.figures(), self.exchange.payload.monitor.stats())
 
 
 def _recipe(name: str, setup: Setup, *overrides: str) -> RunConfig:

@@ -18,7 +18,7 @@ from gosgd.trainers import models
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.completed_run import load_completed_run
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
-from gosgd.trainers.local_step.train_step import build_initial_model
+from gosgd.trainers.local_step.components import build_initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 Summary = dict[str, Any]

@@ -14,21 +14,26 @@ from gosgd.launch.worker_pool import WorkerPool
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
+from gosgd.trainers.trainer import Trainer
 
 _CLOCKS = {"wall-clock": time.perf_counter, "CPU": time.process_time}
 
 
-class TimedWorker(BuiltinRunner):
+class TimedWorker:
     """A worker of the trainer that takes steps and evaluates on command."""
 
     def __init__(self, rank: int, job: ShmDirectory, folder: Path) -> None:
         directory = RunDirectory(folder)
         run = load(directory.resolved, [], RunConfig).config
-        super().__init__(run, directory, Job(rank, job.founders, rank, job, supervised=True), resume=False)
-        steps = self.services.steps()
-        self.local.step(next(steps))
-        next(steps)
+        runner = Runner(run, directory, Job(rank, job.founders, rank, job, supervised=True))
+        self.run, self.trainer = run, Trainer(runner.worker, run, runner.components)
+        self._steps = runner.worker.steps()
+        next(self._steps)
+        self.trainer.step()
+        next(self._steps)
+        assert runner.loop is not None and runner.loop.services is not None
+        self.services, self.exchange = runner.loop.services, runner.loop.services.exchange
 
     def time_evaluation(self) -> dict[str, float]:
         """Return the seconds of one evaluation by each clock, from publishing the weights to writing the metrics."""
@@ -40,8 +45,8 @@ class TimedWorker(BuiltinRunner):
     def evaluation_share(self, steps: int) -> float:
         """Return the fraction of its CPU time that this worker would spend in evaluations."""
         began = time.process_time()
-        for step in range(steps):
-            self.local.step(step)
+        for _ in range(steps):
+            self.trainer.step()
         training = (time.process_time() - began) / steps * self.run.run.eval_every
         evaluation = self.time_evaluation()["CPU"]
         return evaluation / (evaluation + training)

@@ -23,7 +23,6 @@ from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.workers.yaml_worker import create_worker
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
 
 _TURN_STEPS, _WORKERS = 10, 2
 _JOBS = (
@@ -82,12 +81,10 @@ def _work(index: int, jobs: list[tuple[RunConfig, RunDirectory, ShmDirectory]], 
     kind, rank = divmod(index, _WORKERS)
     run, directory, place = jobs[kind]
     worker = create_worker(run, directory, Job(rank, _WORKERS, rank, place, supervised=True), resume=False)
-    if isinstance(worker, BuiltinRunner):
-        with worker.services.running():
-            for position in _in_turns(worker.services.steps(), is_second=False):
-                worker.local.step(position)
-    else:
-        worker.work()
+    if run.loop is None:
+        steps = worker.worker.steps
+        vars(worker.worker)["steps"] = lambda: _in_turns(steps(), is_second=False)
+    worker.work()
     seconds[kind, rank] = torch.tensor(_seconds[2:])  # without the start and the warm-up
 
 

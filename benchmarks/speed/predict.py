@@ -20,7 +20,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main as gosgd_command
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
 
 _FEATURES = 10
 
@@ -31,7 +31,7 @@ def _train(folder: Path) -> None:
     settings = ["model={name: mlp, hidden: [64]}", "train={steps: 5}", "run={device: cpu, tensorboard: false}"]
     loaded, directory = load("digits", [data, *settings], RunConfig), RunDirectory(folder / "run")
     directory.prepare(loaded, workers=1)
-    BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False).work()
+    Runner(loaded.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
 
 
@@ -62,7 +62,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--rows", type=command_line.wholes(100), default="100000,1000000")
     given, found = command_line.begin(parser, arguments, rows="2000")
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["gosgd.trainers.trainer", "pandas"])
+    context.set_forkserver_preload(["gosgd.trainers.runner", "pandas"])
     results, lines = [], []
     with tempfile.TemporaryDirectory(prefix="gosgd-predict-") as folder:
         _train(Path(folder))

@@ -27,9 +27,11 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import build_initial_model
+from gosgd.trainers.local_step.components import build_initial_model
+from gosgd.trainers.run_data import load_run_data
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
+from gosgd.trainers.trainer import Trainer
 
 _PERIOD, _BATCH, _CROP, _FILE_SAMPLES = 10, 16, 28, 1000
 
@@ -86,15 +88,15 @@ def _time(step: Callable[[], None], steps: int) -> list[float]:
 
 def _work(rank: int, run: RunConfig, folder: Path, place: ShmDirectory, pairs: int, steps: int) -> None:
     job = Job(rank, run.run.workers, rank, place, supervised=True)
-    worker = BuiltinRunner(run, RunDirectory(folder / "run"), job, resume=False)
-    positions = worker.services.steps()
+    runner = Runner(run, RunDirectory(folder / "run"), job)
+    trainer, positions = Trainer(runner.worker, run, runner.components), runner.worker.steps()
     next(positions)
 
     def built_in_step() -> None:
-        worker.local.step(worker.exchange.steps)
+        trainer.step()
         next(positions)
 
-    plain = PlainLoop(build_initial_model(run, worker.data, torch.device("cpu")), job.workers)
+    plain = PlainLoop(build_initial_model(run, load_run_data(run), torch.device("cpu")), job.workers)
     plain.step()  # the averager begins with an average, whereas PerSyn ends a period with one
     loops = {"gosgd": built_in_step, "plain": plain.step}
     seconds: dict[str, list[list[float]]] = {name: [] for name in loops}
@@ -105,8 +107,9 @@ def _work(rank: int, run: RunConfig, folder: Path, place: ShmDirectory, pairs: i
             seconds[name].append(_time(loops[name], steps))
     if rank == 0:
         (folder / "seconds.json").write_text(json.dumps(seconds))
-    worker.services._close_files(10.0)
-    worker.exchange.close()
+    assert runner.loop is not None and runner.loop.services is not None
+    runner.loop.services._close_files(10.0)
+    runner.loop.services.exchange.close()
 
 
 def measure(workers: int, pairs: int, steps: int) -> dict[str, list[list[float]]]:

@@ -25,8 +25,8 @@ from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.base import Batches, ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
-from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.loggers import Metrics
+from gosgd.trainers.solo import SoloTrainer
 
 SAMPLES = 4096
 LOG_EVERY = 50
@@ -97,16 +97,16 @@ class TrainerLoop:
         )
         self.exchange = gosgd.build("none", model, job=job)
         self.exchange.start()
-        self.local = LocalTrainer(run, self.exchange.wrap(model), model, stream, next(model.parameters()).device)
+        self.local = SoloTrainer(run, model, stream, next(model.parameters()).device)
 
     def step(self) -> None:
         """Make one training step."""
-        self.local.step(self.exchange.steps)
+        self.local.step_at(self.exchange.steps)
         self.exchange.step()
 
     def log(self, metrics: Metrics) -> None:
         """Write a line of metrics."""
-        metrics.write(self.exchange.steps, {**self.local.figures(), "exchange": self.exchange.stats()})
+        metrics.write(self.exchange.steps, {**self.local.state.figures(), "exchange": self.exchange.stats()})
 
 
 def measure(rounds: int, steps: int) -> dict[str, Any]:
@@ -120,7 +120,7 @@ def measure(rounds: int, steps: int) -> dict[str, Any]:
         local, count = trained.local, iter(range(10**9))
         parts: dict[str, Callable[[], object]] = {
             "data, by hand": hand.batch,
-            "data, trainer": lambda: next(local.batches),
+            "data, trainer": lambda: next(local.batches.stream),
             "data, trainer, with crops and flips": lambda: next(moving),
             "learning rate": lambda: local.learning_rate.set(next(count)),
             "exchange none": trained.exchange.step,

@@ -19,9 +19,11 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.trainers import tasks
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
+from gosgd.trainers.local_step.components import build_initial_model, training_batches
 from gosgd.trainers.run_data import load_run_data
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.solo import SoloTrainer
+from gosgd.trainers.torch_settings.rng_state import seed_process
 
 
 def equal_fragments(model: nn.Module, count: int) -> list[nn.Module]:
@@ -43,17 +45,18 @@ def main(config: str, *overrides: str) -> None:
     dist.init_process_group("gloo")
     data = load_run_data(run)
     model, task = build_initial_model(run, data, data.device), tasks.build(run.task, data)
-    batches = worker_batches(run, data, WorkerId(dist.get_rank(), 0), dist.get_world_size())
-    trainer = LocalTrainer(run, model, model, batches, data.device, task=task)
+    batches = training_batches(run, data, WorkerId(dist.get_rank(), 0), dist.get_world_size())
+    trainer = SoloTrainer(run, model, batches, data.device, task=task)
+    seed_process(run.seed, dist.get_rank(), 0, 0)
     options = run.exchange.model_dump()
     fragments = equal_fragments(model, options["blocks"])
     worker, diloco = streaming_diloco(model, fragments, trainer.optimizer, options, _own_address(), bucketize=True)
     start_time = time.monotonic()
-    for step in range(trainer.steps):
-        trainer.step(step)
+    for step in range(trainer.worker.total_steps):
+        trainer.step_at(step)
     seconds = time.monotonic() - start_time
     # torchft skips a failed all-reduce and drops a late worker, either of which would weaken the baseline.
-    exchanges = trainer.steps * len(fragments) // options["tau"]
+    exchanges = trainer.worker.total_steps * len(fragments) // options["tau"]
     assert worker.manager.batches_committed() == exchanges * dist.get_world_size()
     if dist.get_rank() == 0:
         diloco._restore_parameters()

@@ -28,7 +28,7 @@ from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.trainers.config import RunConfig, get_method_traits, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import build_model, needs_forward_check
+from gosgd.trainers.local_step.components import build_model, needs_forward_check
 from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE, RunDirectory
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError

@@ -80,14 +80,13 @@ from gosgd.trainers.evaluation.monitor import (
 )
 from gosgd.trainers.evaluation.score_on_test_set import add_test_score
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import (
-    LocalTrainer,
+from gosgd.trainers.local_step.components import (
     check_forward_pass,
     needs_forward_check,
     rebuild_from_checkpoints,
-    step_count,
     training_batches,
 )
+from gosgd.trainers.local_step.task_batches import step_count
 from gosgd.trainers.local_step.weight_precision import check_weight_precision
 from gosgd.trainers.loop.evaluator import loop_criterion
 from gosgd.trainers.models.pretrained import PretrainedConfig
@@ -97,6 +96,7 @@ from gosgd.trainers.run_data import load_run_data
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.simulation import check_one_host, check_simulation, sized_options
+from gosgd.trainers.solo import SoloTrainer
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError, one_line
@@ -330,7 +330,7 @@ def build_components(
         steps = step_count(run, batches)
         # Build a throwaway trainer to catch optimizer errors early. This takes about 1 s, so skip it for plain configs.
         if run.regularizers or run.optimizer.groups or any(custom_components(run)):
-            LocalTrainer(run, model, model, batches, torch.device("cpu"), regularizers)
+            SoloTrainer(run, model, batches, torch.device("cpu"), regularizers, task)
     with locate_errors(loaded, "optimizer"):
         check_warmup(run.optimizer.schedule, run.train.schedule_steps or steps)
     exchange = sized_options(exchange, flat.vector, run.simulate, run.run.workers)

@@ -13,7 +13,6 @@ from gosgd.launch.workers.group_processes import run_in_group
 from gosgd.launch.workers.yaml_worker import create_worker, report_failed_check, start_reporter
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import run_ddp_follower
 from gosgd.utils.checks import FailedCheckError
 from gosgd.utils.loader_signals import protect_loader_workers
 from gosgd.utils.stored_selection import selection_of_run
@@ -28,13 +27,9 @@ def main(arguments: Sequence[str]) -> NoReturn:
         add_working_directory_to_path()
         run = load(config_path, overrides, RunConfig).config
         directory = RunDirectory(Path(config_path).parent)
-        job.checks.allow(run.run.allow)
         try:
             with protect_loader_workers(), selection_of_run(directory.first_version()):
-                if run.train.replicate > 1 and run.loop is None:
-                    run_ddp_follower(run, directory, job)
-                else:
-                    create_worker(run, directory, job, resume_flag == "1").work()
+                create_worker(run, directory, job, resume_flag == "1").work()
             job.checks.raise_deferred()
         except FailedCheckError as error:
             report_failed_check(directory, job, error)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs import load
-from gosgd.configs.user_code_location import calling_line, format_user_error, is_user_error, raised_in_user_code
+from gosgd.configs.user_code_location import format_user_error, is_user_error, raised_in_user_code
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.runtime.health.recovery import DivergedError
@@ -30,11 +30,10 @@ from gosgd.launch.supervisor.job_spec import Command, JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar, format_summary
 from gosgd.launch.workers.group_processes import ChildFailedCheckError, failed_check_exit_code, group_processes
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.loop.worker import AfterTrainingError, LoopRunner
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import AfterTrainingError, Runner
 from gosgd.utils.checks import FailedCheckError
-from gosgd.utils.errors import ConfigError, UserError
+from gosgd.utils.errors import UserError
 from gosgd.utils.guarded_folders import FolderLostError
 from gosgd.utils.kill_timeouts import describe_early_kills
 from gosgd.utils.loader_signals import protect_loader_workers
@@ -42,7 +41,7 @@ from gosgd.utils.safeguard import describe_error
 from gosgd.utils.stored_selection import selection_of_run
 from gosgd.utils.usable_processors import use_batch_scheduling
 
-_workers: list[BuiltinRunner | LoopRunner] = []
+_workers: list[Runner] = []
 """They live until the process exits. DDP would free gloo's threads while it holds the GIL, for which they may wait."""
 
 
@@ -104,15 +103,14 @@ def start_reporter(job: Job) -> Reporter | None:
     return reporter
 
 
-def create_worker(run: RunConfig, directory: RunDirectory, job: Job, resume: bool) -> BuiltinRunner | LoopRunner:
+def create_worker(run: RunConfig, directory: RunDirectory, job: Job, resume: bool) -> Runner:
     def abort(error: UserError) -> None:
         _record_error(directory, job, error)
         _reject(job, str(error))
         os._exit(INVALID_INPUT)  # the main thread is blocked in a collective
 
     job.checks.allow(run.run.allow)
-    arguments = run, directory, job, resume
-    _workers.append(BuiltinRunner(*arguments) if run.loop is None else LoopRunner(*arguments, abort))
+    _workers.append(Runner(run, directory, job, resume, abort))
     return _workers[-1]
 
 
@@ -141,7 +139,7 @@ def _train(
     run: RunConfig, directory: RunDirectory, job: Job, resume: bool, overrides: Sequence[str] = ()
 ) -> tuple[int, bool]:
     """Run the training loop, and return (exit code, whether training ran to completion)."""
-    worker: BuiltinRunner | LoopRunner | None = None
+    worker: Runner | None = None
     reporter: Reporter | None = None
     completed = True
     child_command = Command(
@@ -182,19 +180,17 @@ def _train(
         return FAILED_AFTER_TRAINING if job.supervised else FAILED, True
     except Exception as error:
         _record_error(directory, job, error)
-        has_stepped = isinstance(worker, BuiltinRunner) and worker.exchange.status.process_steps > 0
-        is_loop = isinstance(worker, LoopRunner)
-        if reporter is not None and worker is not None and (has_stepped or is_loop) and raised_in_user_code(error):
-            steps = worker.exchange.steps if isinstance(worker, BuiltinRunner) else worker.steps
-            reporter.record_exception(error, steps)
-        if is_loop:
-            if not isinstance(error, UserError):
-                raise
-        elif (has_stepped and not isinstance(error, ConfigError)) or not is_user_error(error):
+        if worker is None:
+            mistake = format_user_error(error) if is_user_error(error) else None
+        else:
+            mistake = worker.describe_mistake(error)
+            if reporter is not None and raised_in_user_code(error):
+                reporter.record_exception(error, worker.steps)
+        if mistake is None:
             raise
         if job.supervised:
             traceback.print_exc()
-        _reject(job, f"{error}{calling_line(error)}" if is_loop else format_user_error(error))
+        _reject(job, mistake)
         return INVALID_INPUT, False
     # torchrun would restart a job that has completed.
     checkpoint_failed = (job.supervised or not completed) and worker is not None and worker.final_checkpoint_failed

@@ -21,8 +21,7 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.workers import group_processes
 from gosgd.trainers.checkpoints.file_format import read, read_metadata
 from gosgd.trainers.checkpoints.selection import Checkpoints
-from gosgd.trainers.local_step.balanced_step import BalancedTrainer
-from gosgd.trainers.local_step.train_step import LocalTrainer
+from gosgd.trainers.trainer import Trainer
 
 STEPS = 16
 WITH_RULES = ("/rule", "/choco", "/merge", "/p2p", "/diloco_4_bits")
@@ -42,17 +41,16 @@ def first_steps(tmp_path, monkeypatch):
     """Make each forked worker save its weights, optimizer state and regularizer state before its first step."""
     monkeypatch.chdir(tmp_path)
 
-    def observed(self, step, position):
+    def observed(self, step):
         if (
             not hasattr(self.bare_model, "reshard")
             and not (file := tmp_path / f"first-{os.environ['RANK']}.pt").exists()
         ):
             weights = torch.cat([weight.detach().flatten() for weight in self.bare_model.parameters()])
-            torch.save(self.state_dict() | {"weights": weights}, file)
-        step(self, position)
+            torch.save(self.worker._loop.state.state_dict() | {"weights": weights}, file)
+        step(self)
 
-    for trainer in (LocalTrainer, BalancedTrainer):
-        monkeypatch.setattr(trainer, "step", functools.partialmethod(observed, trainer.step))
+    monkeypatch.setattr(Trainer, "step", functools.partialmethod(observed, Trainer.step))
 
 
 def resume(run):

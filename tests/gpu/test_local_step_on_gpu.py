@@ -14,7 +14,8 @@ from gosgd.trainers.data.base import ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.trainers.evaluation.text_generation import generate
-from gosgd.trainers.local_step.train_step import LocalTrainer, to_channels_last
+from gosgd.trainers.local_step.components import to_channels_last
+from gosgd.trainers.solo import SoloTrainer
 
 pytestmark = pytest.mark.gpu
 
@@ -50,10 +51,10 @@ def trained(folder, device, *overrides, steps=20):
     model = small().to(device)
     model = to_channels_last(model) if run.train.channels_last else model
     batches = data(device).batches(rank=0, world_size=1, seed=5)
-    local = LocalTrainer(run, model, model, batches, torch.device(device))
+    local = SoloTrainer(run, model, batches, torch.device(device))
     for step in range(steps):
-        local.step(step)
-    assert local.figures()["samples"] == 32 * steps
+        local.step_at(step)
+    assert local.state.figures()["samples"] == 32 * steps
     return {name: tensor.float().cpu() for name, tensor in model.state_dict().items()}
 
 
@@ -82,13 +83,13 @@ def test_step_with_regularizers_needs_no_host_device_sync(tmp_path):
     model, device = small().to("cuda:0"), torch.device("cuda:0")
     batches = data(device).batches(rank=0, world_size=1, seed=5)
     kinds = [Shade(model), MeanSquare(model), VarianceConstancy(model, example_inputs=next(batches)[0])]
-    local = LocalTrainer(run, model, model, batches, device, kinds)
+    local = SoloTrainer(run, model, batches, device, kinds)
     for step in range(2):
-        local.step(step)
+        local.step_at(step)
     torch.cuda.set_sync_debug_mode("error")
     try:
         for step in range(2, 6):  # stay in the first epoch, because each new epoch copies its sample order to the GPU
-            local.step(step)
+            local.step_at(step)
     finally:
         torch.cuda.set_sync_debug_mode("default")
 

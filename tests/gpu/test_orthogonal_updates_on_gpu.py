@@ -18,7 +18,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
-from gosgd.trainers.local_step.train_step import LocalTrainer
+from gosgd.trainers.solo import SoloTrainer
 
 pytestmark = pytest.mark.gpu
 
@@ -66,16 +66,16 @@ def test_muon_decides_in_the_first_step_of_a_start_or_a_resume_and_then_never_wa
     def trainer():
         model = nn.Sequential(nn.Flatten(1, 2), seeded(make), nn.Flatten()).to("cuda:0")
         data = MapStyleData(RawData(source, source, 3), ImageConfig(batch_size=4)).to("cuda:0")
-        return LocalTrainer(run, model, model, data.batches(rank=0, world_size=1, seed=0), torch.device("cuda:0"))
+        return SoloTrainer(run, model, data.batches(rank=0, world_size=1, seed=0), torch.device("cuda:0"))
 
     def train(local, steps):
-        local.step(steps[0])
+        local.step_at(steps[0])
         assert not any(module._forward_hooks or module._forward_pre_hooks for module in local.bare_model.modules())
         graphs = backend.frame_count
         torch.cuda.set_sync_debug_mode("error")
         try:
             for step in steps[1:]:
-                local.step(step)
+                local.step_at(step)
         finally:
             torch.cuda.set_sync_debug_mode("default")
         assert backend.frame_count == graphs == is_compiled

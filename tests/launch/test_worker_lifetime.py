@@ -19,7 +19,7 @@ def test_a_finished_worker_is_not_freed(tmp_path):
     worker = create_worker(loaded.config, directory, Job.from_environment(), resume=False)
     worker.work()
     directory.release()
-    trainer = weakref.ref(worker.local)
+    trainer = weakref.ref(worker.loop)
     del worker
     handle_stop_signals(signal.default_int_handler)
     gc.collect()

@@ -27,7 +27,7 @@ from gosgd.regularizers.vcl import vcl_loss
 from gosgd.trainers.checkpoints.file_format import read
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
 
 
 def points(*shape: int) -> Tensor:
@@ -293,10 +293,10 @@ def test_a_resumed_run_equals_the_uninterrupted_one(job, monkeypatch):
             directory = RunDirectory(job / str(parts))
             directory.check(resume)
             directory.prepare(loaded, workers=1)
-            worker = BuiltinRunner(loaded.config, directory, Job.from_environment(), resume)
+            worker = Runner(loaded.config, directory, Job.from_environment(), resume)
             worker.work()
             directory.release()
-        ends.append((worker.exchange.flat.vector, worker.local.regularizers))
+        ends.append((worker.loop.exchange.flat.vector, worker.components.regularizers))
     assert torch.equal(ends[0][0], ends[1][0])
     for whole, resumed in zip(ends[0][1], ends[1][1], strict=True):
         assert all(torch.equal(a, b) for a, b in zip(whole.buffers(), resumed.buffers(), strict=True))

@@ -12,7 +12,7 @@ from gosgd.configs import load
 from gosgd.regularizers import MeanSquare, MutualInformation, Reve, Shade
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer
+from gosgd.trainers.solo import SoloTrainer
 from gosgd.trainers.tasks import Task
 
 X, Y = torch.randn(8, 64, generator=torch.Generator().manual_seed(0)), torch.arange(8)
@@ -37,10 +37,10 @@ class Passes(Task):
 def penalty_in_trainer(model, regularizer, task):
     run = load("digits", ["regularizers=[{name: shade}]", "train.precision=fp32"], RunConfig).config
     batches = datasets.build(run.data).batches(rank=0, world_size=1, seed=0)
-    trainer = LocalTrainer(run, model, model, batches, torch.device("cpu"), [regularizer], task=task)
-    trainer.step(0)
-    trainer.end()
-    (penalty,) = trainer.figures()["regularizers"].values()
+    trainer = SoloTrainer(run, model, batches, torch.device("cpu"), [regularizer], task=task)
+    trainer.step_at(0)
+    trainer.state.end()
+    (penalty,) = trainer.state.figures()["regularizers"].values()
     return penalty
 
 

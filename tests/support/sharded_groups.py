@@ -28,9 +28,7 @@ class Process:
         job = Job.from_environment(Shard(int(os.environ["RANK"]) % SHARDS, SHARDS, start="first"))
         data = datasets.build(run.data)
         with mock.patch.object(torch.cuda, "is_available", lambda: with_cuda):
-            _, self.job = build_sharded_model(
-                run, data, job, CPU, (LockstepTraits if collective else MethodTraits)("any")
-            )
+            _, self.job = build_sharded_model(run, data, job, CPU, (LockstepTraits if collective else MethodTraits)())
 
     def ranks_and_time_limits(self):
         """Return the ranks and timeout in seconds of this worker's shard group, and of this shard's replica group."""

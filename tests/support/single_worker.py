@@ -5,7 +5,7 @@ from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
 
 
 def train(recipe, *overrides):
@@ -14,7 +14,7 @@ def train(recipe, *overrides):
     loaded, directory = load(recipe, [*small, *overrides], RunConfig), RunDirectory("run")
     directory.prepare(loaded, workers=1)
     try:
-        BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False).work()
+        Runner(loaded.config, directory, Job.from_environment(), resume=False).work()
     finally:
         directory.release()
     return gosgd.open_run("run")

@@ -1,5 +1,6 @@
 """Runs the training workers of `gosgd train`, each in its own process so that tests can send it signals."""
 
+import contextlib
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -15,9 +16,9 @@ from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
+from gosgd.trainers.trainer import Trainer
 
 
 class TrainWorker:
@@ -32,19 +33,19 @@ class TrainWorker:
     def __init__(self, path: str, resume: bool, pause_s: float) -> None:
         directory = RunDirectory(path)
         run = load(directory.resolved, [], RunConfig).config
-        step = LocalTrainer.step
+        step = Trainer.step
 
-        def slowly(self: LocalTrainer, number: int) -> None:
+        def slowly(trainer: Trainer) -> None:
             time.sleep(pause_s)
-            step(self, number)
+            step(trainer)
 
-        LocalTrainer.step = slowly  # type: ignore[method-assign]
-        self.worker = BuiltinRunner(run, directory, Job.from_environment(), resume)
+        Trainer.step = slowly  # type: ignore[method-assign]
+        self.worker = Runner(run, directory, Job.from_environment(), resume)
 
     def work(self) -> tuple[int, bytes]:
         """Train; return the final step and weights."""
         self.worker.work()
-        return self.worker.exchange.steps, self.worker.exchange.flat.vector.cpu().numpy().tobytes()
+        return self.worker.steps, self.worker.loop.exchange.flat.vector.cpu().numpy().tobytes()
 
 
 def train(
@@ -75,12 +76,16 @@ def train(
             answers(handles)
             for handle in handles:
                 handle.begin("work")
-            view = JobMembers(job)
-            meanwhile(handles, lambda rank: int(view.open(WorkerId(rank, 0))[control_block.PROCESS_STEPS]))
+            meanwhile(handles, partial(_process_steps, job))
             return answers(handles)
     finally:
         job.remove()
         directory.release()
+
+
+def _process_steps(job: ShmDirectory, rank: int) -> int:
+    with contextlib.closing(JobMembers(job)) as view:  # a view would remember that the worker had not appeared yet
+        return int(view.open(WorkerId(rank, 0))[control_block.PROCESS_STEPS])
 
 
 def last_steps(folder: Path, workers: Sequence[int]) -> list[int]:

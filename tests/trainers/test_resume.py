@@ -27,9 +27,9 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.file_format import read, to_tensor_file
 from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
+from gosgd.trainers.trainer import Trainer
 from gosgd.trainers.worker.measurement import Measurement
 from gosgd.utils.checks import Checks, FailedCheckError
 
@@ -77,12 +77,12 @@ def alone(source, name: str, *overrides: str, resume: bool = False) -> tuple[tor
     directory.prepare(loaded, workers=1)
     job = Job.from_environment()
     try:
-        worker = BuiltinRunner(loaded.config, directory, job, resume)
+        worker = Runner(loaded.config, directory, job, resume)
         worker.work()
     finally:
         job.directory.release()
         directory.release()
-    return worker.exchange.flat.vector, worker.local.regularizers
+    return worker.loop.exchange.flat.vector, worker.components.regularizers
 
 
 def position_and_samples(source) -> tuple[int, int]:
@@ -93,14 +93,14 @@ def position_and_samples(source) -> tuple[int, int]:
 
 def signal_at(monkeypatch, at: int, number: int) -> None:
     """Send a signal to this process in the middle of a local step."""
-    step = LocalTrainer.step
+    step = Trainer.step
 
-    def stepping(self, count: int) -> None:
-        if count == at:
+    def stepping(self) -> None:
+        if self.worker.step == at:
             os.kill(os.getpid(), number)
-        step(self, count)
+        step(self)
 
-    monkeypatch.setattr(LocalTrainer, "step", stepping)
+    monkeypatch.setattr(Trainer, "step", stepping)
 
 
 @pytest.mark.slow
@@ -152,9 +152,11 @@ def test_worker_restarts_in_successive_jobs_use_different_sample_orders(source):
         directory.prepare(loaded, workers=1)
         job = Job.from_environment()
         for _ in range(2):  # the second one is a restart
-            worker = BuiltinRunner(loaded.config, directory, job, resume)
-            worker.exchange.transport.close()
-        first.append(next(worker.local.batches)[0])
+            worker = Runner(loaded.config, directory, job, resume)
+            Trainer(worker.worker, loaded.config, worker.components)
+            worker.loop._start_batches()
+            worker.loop.exchange.transport.close()
+        first.append(next(worker.components.batches.stream)[0])
         job.directory.release()
         directory.release()
     assert not torch.equal(*first)
@@ -247,18 +249,18 @@ def test_temporarily_full_disk_skips_writes_without_changing_weights(source, mon
     """A file-size limit simulates a full disk: all writes of checkpoints, metrics and tensorboard fail."""
     often = ["run.checkpoint_every=5", "run.log_every=5", "run.eval_every=10", "run.tensorboard=true"]
     whole, _ = alone(source, "whole", *often, "exchange.trace=updates")
-    step = LocalTrainer.step
+    step = Trainer.step
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
 
-    def stepping(self, count: int) -> None:
-        if count in (12, 28):
+    def stepping(self) -> None:
+        if (count := self.worker.step) in (12, 28):
             for thread in threading.enumerate():
                 if thread.name == "gosgd-checkpoint":
                     thread.join()
             resource.setrlimit(resource.RLIMIT_FSIZE, (1 if count == 12 else hard, hard))
-        step(self, count)
+        step(self)
 
-    monkeypatch.setattr(LocalTrainer, "step", stepping)
+    monkeypatch.setattr(Trainer, "step", stepping)
     # Silences the write error in TensorBoard's thread.
     monkeypatch.setattr(threading, "excepthook", lambda arguments: None)
     try:
@@ -393,13 +395,13 @@ class HookedWorker(TrainWorker):
 
     def __init__(self, hook, *arguments) -> None:
         super().__init__(*arguments)
-        step = self.worker.local.step
+        step = Trainer.step
 
-        def stepping(position: int) -> None:
-            hook(self.worker.exchange, position)
-            step(position)
+        def stepping(trainer: Trainer) -> None:
+            hook(self.worker.loop.exchange, trainer.worker.step)
+            step(trainer)
 
-        self.worker.local.step = stepping
+        Trainer.step = stepping
 
 
 def signal_worker_1(exchange, position: int) -> None:

@@ -19,7 +19,9 @@ from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.selection import Checkpoints
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
+from gosgd.trainers.local_step.components import build_initial_model, training_batches
+from gosgd.trainers.solo import SoloTrainer
+from gosgd.trainers.torch_settings.rng_state import seed_process
 
 WORKERS = 4
 CONFIG = """
@@ -40,8 +42,9 @@ class TrainWorker:
         device = torch.device("cpu")
         model = build_initial_model(run, data, device)
         self.flat, self.rank, self.step = FlatParameters(model), rank, 0
-        batches = worker_batches(run, data, WorkerId(rank, 0), WORKERS)
-        self.local = LocalTrainer(run, model, model, batches, device)
+        batches = training_batches(run, data, WorkerId(rank, 0), WORKERS)
+        self.local = SoloTrainer(run, model, batches, device)
+        seed_process(run.seed, rank, 0, 0)
         self.generator = torch.get_rng_state()
         self.transport = InProcess(meeting, rank, self.flat.dimension, torch.float32, 4)
         mass = initial_masses(WORKERS)[rank]
@@ -54,7 +57,7 @@ class TrainWorker:
 
     def train(self) -> None:
         torch.set_rng_state(self.generator)
-        self.local.step(self.step)
+        self.local.step_at(self.step)
         self.generator = torch.get_rng_state()
         self.step += 1
 
@@ -73,7 +76,7 @@ class TrainWorker:
         about = CheckpointMetadata(
             self.step, self.rank, WORKERS, 0, 0, "gosgd", "adam", self.flat.fingerprint, self.flat.dimension, {}
         )
-        assert self.checkpoints.save(about, {"vector": self.flat.vector, "local": self.local.state_dict()})
+        assert self.checkpoints.save(about, {"vector": self.flat.vector, "local": self.local.state.state_dict()})
 
     def load(self) -> None:
         found = self.checkpoints.newest()
@@ -82,7 +85,7 @@ class TrainWorker:
         assert about.worker == self.rank
         self.step = about.step
         self.flat.vector.copy_(state["vector"])
-        self.local.load_state_dict(state["local"])
+        self.local.state.load_state_dict(state["local"])
         self.generator = torch.get_rng_state()
 
 

@@ -18,7 +18,8 @@ from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
+from gosgd.trainers.trainer import Trainer
 
 LARGE = 48 << 20
 """Size of the large tensor in bytes."""
@@ -175,18 +176,21 @@ def test_the_state_of_a_model_is_saved_and_restored_without_a_copy_of_a_tensor(c
 def new_worker(size, folder):
     overrides = [f"model={{name: mlp, hidden: [{size // 4 // 75}]}}", "optimizer={name: sgd, momentum: 0.9}"]
     run = load("digits", [*overrides, "data.batch_size=1", "run.tensorboard=false"], RunConfig).config
-    return BuiltinRunner(run, RunDirectory(folder), Job.from_environment(), False)
+    runner = Runner(run, RunDirectory(folder), Job.from_environment())
+    return runner.worker, Trainer(runner.worker, run, runner.components)
 
 
 def checkpoint(size, folder, restores):
-    worker = new_worker(size, folder)
-    worker.local.step(0)
+    worker, trainer = new_worker(size, folder)
+    next(worker.steps())
+    trainer.step()
+    checkpoints = worker._loop.services._checkpoints
     if not restores:
-        return partial(worker.services._checkpoints.save, 0, wait=True), 0
-    worker.services._checkpoints.save(0, wait=True)
-    worker.local.optimizer.state.clear()
+        return partial(checkpoints.save, 0, wait=True), 0
+    checkpoints.save(0, wait=True)
+    trainer.optimizer.state.clear()
     # The mapped checkpoint file, which contains the weights and the momentum, counts as resident memory.
-    return partial(worker.services._checkpoints.restore, resume=True), 2 * size + size
+    return partial(checkpoints.restore, resume=True), 2 * size + size
 
 
 @pytest.mark.slow

@@ -21,9 +21,10 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
-from gosgd.trainers.local_step.train_step import LocalTrainer, step_count
+from gosgd.trainers.local_step.task_batches import step_count
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
+from gosgd.trainers.solo import SoloTrainer
 
 CONFIG = """
 name: small
@@ -52,7 +53,7 @@ def train(folder: Path, *overrides: str, resume: bool = False) -> RunDirectory:
     directory.prepare(loaded, workers=1)
     job = Job.from_environment()
     try:
-        BuiltinRunner(loaded.config, directory, job, resume).work()
+        Runner(loaded.config, directory, job, resume).work()
     except BaseException:
         job.abort()
         raise
@@ -217,7 +218,7 @@ def test_gradients_are_clipped_per_layer(tmp_path):
         model[2].weight.mul_(10)
     run = run_of(tmp_path, "train.clip_layers=0.05", "optimizer={name: sgd, lr: 1.0}")
     before = [parameter.detach().clone() for parameter in model.parameters()]
-    LocalTrainer(run, model, model, fixed(inputs, targets, 32), torch.device("cpu")).step(0)
+    SoloTrainer(run, model, fixed(inputs, targets, 32), torch.device("cpu")).step_at(0)
     moved = [(new.detach() - old).square().sum() for new, old in zip(model.parameters(), before, strict=True)]
     for weight, bias in (moved[:2], moved[2:]):
         assert float((weight + bias).sqrt()) == pytest.approx(0.05, rel=1e-4)

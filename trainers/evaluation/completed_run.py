@@ -18,7 +18,7 @@ from gosgd.trainers.checkpoints.model_state import load_unexchanged_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import build_initial_model
+from gosgd.trainers.local_step.components import build_initial_model
 from gosgd.trainers.models.pretrained import PretrainedConfig, image_model_from_config
 from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory

@@ -32,7 +32,7 @@ from gosgd.trainers.evaluation.completed_run import (
 )
 from gosgd.trainers.evaluation.text_model import ModelFolder
 from gosgd.trainers.hub.tokenizer import Tokenizer, load_tokenizer, prompt_ids
-from gosgd.trainers.local_step.train_step import rebuild_from_checkpoints
+from gosgd.trainers.local_step.components import rebuild_from_checkpoints
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run_data import load_run_data
 from gosgd.trainers.run_files.run_directory import RunDirectory

@@ -20,10 +20,11 @@ from gosgd.trainers.data.custom.custom_dataset import reload_worker_shard
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.evaluation.completed_run import load_config
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
+from gosgd.trainers.local_step.components import build_initial_model, training_batches
 from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states
+from gosgd.trainers.solo import SoloTrainer
+from gosgd.trainers.torch_settings.rng_state import get_rng_states, seed_process, set_rng_states
 from gosgd.utils.errors import UserError
 from gosgd.utils.stored_selection import selection_of_run
 
@@ -90,8 +91,9 @@ class _ReplayedWorker:
         regularizers = regularizer_setup.build(run, model, data)
         self.flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizers)
         load_initial_personal_layers(run, model, self.flat, worker_id.rank)
-        batches = worker_batches(run, data, worker_id, trace.about["workers"])
-        self._trainer = LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data))
+        batches = training_batches(run, data, worker_id, trace.about["workers"])
+        self._trainer = SoloTrainer(run, model, batches, device, regularizers, tasks.build(run.task, data))
+        seed_process(run.seed, *worker_id, 0)
         self._lr_factor = 1.0
         scaled_vector = None if trace.about.get("scales_local_tensors", True) else self.flat
         LearningRateScaling(lambda: self._lr_factor, scaled_vector).attach(self._trainer.optimizer)
@@ -101,7 +103,7 @@ class _ReplayedWorker:
     def step(self, job_step: int, lr_factor: float) -> None:
         self._lr_factor = lr_factor
         set_rng_states(self._rng_state, self._device)
-        self._trainer.step(job_step)
+        self._trainer.step_at(job_step)
         self._rng_state = get_rng_states(self._device)
 
 

@@ -15,7 +15,7 @@ from gosgd.gossip.weights.sharded_replicas import Shard, create_replica_group
 from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig, get_method_options
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.local_step.train_step import build_initial_model, check_forward_pass, needs_forward_check
+from gosgd.trainers.local_step.components import build_initial_model, check_forward_pass, needs_forward_check
 from gosgd.trainers.torch_settings.precision import AUTOCAST_DTYPES, Precision
 
 

@@ -3,7 +3,7 @@
 import contextlib
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property, partial
 from itertools import tee
 from typing import Any, cast
@@ -44,6 +44,7 @@ from gosgd.trainers.data.sampling.samples import DatasetSource
 from gosgd.trainers.data.sampling.stratified_split import balanced_subset
 from gosgd.trainers.data.shards import fill_batch
 from gosgd.trainers.torch_settings.rng_state import preserve_rng_state
+from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -68,16 +69,14 @@ class _RawSource(DatasetSource):
     __getitem__ = DatasetSource.collated
 
 
-class LoopBatches(Iterator[Any]):
-    """Yields this process's part of a worker's batches on its device, and counts the worker's samples.
+class LoopBatches(StepBatches):
+    """The batches of a `Dataset` or `DataLoader`.
 
     Args:
         index: how many such iterators the loop has created before. Each has its own sample order.
 
     Attributes:
-        batch_size: of the worker.
         position: resumes a loader that controls its own order; None for the others.
-        drawn_early: whether the loop has taken a batch before its first step.
     """
 
     def __init__(
@@ -91,9 +90,7 @@ class LoopBatches(Iterator[Any]):
         multiplier: int = 1,
     ) -> None:
         self.options, self._device, self._shard = options, device, shard
-        self.samples = self.drawn_in_step = 0
-        self.drawn_early = False
-        self.measure_wait: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        self.batches_per_step, self.drawn_in_step = options.batches_per_step, 0
         self.is_partitioned = options.partition is not None
         self.partitioning = "all samples"  # which a resumed job must keep
         self.loader = loader = as_loader("worker.batches", data, options)
@@ -158,7 +155,6 @@ class LoopBatches(Iterator[Any]):
 
     @cached_property
     def steps_per_epoch(self) -> int | None:
-        """The steps in which all workers together draw the data once; None without a length."""
         batches = self.stream.state_dict()["steps_per_epoch"]
         if batches is None:
             return None
@@ -176,7 +172,6 @@ class LoopBatches(Iterator[Any]):
         return self._whole_set if self.position is None else indexed_source(self.loader)
 
     def start(self, generation: int) -> None:
-        """Call this before the first step. Each restart of a worker has its own sample order."""
         self.drawn_early |= self.samples > 0
         self.samples = 0
         self.stream.load_state_dict(self.stream.state_dict() | {"incarnation": generation})
@@ -184,7 +179,7 @@ class LoopBatches(Iterator[Any]):
             self.position.reseed()
 
     def close(self) -> None:
-        self.stream.close()
+        super().close()
         if self.position is not None:
             self.position.load_state_dict({})
 

@@ -3,6 +3,7 @@
 import contextlib
 import logging
 from collections.abc import Iterator, Sequence
+from typing import cast
 
 from torch import nn
 
@@ -11,6 +12,7 @@ from gosgd.gossip.runtime.lifecycle.resume_request import request_resume
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.loop.batch_checks import GradientComparison
+from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.learning_rate_checks import CollapseWatch, RateComparison, check_epoch_schedulers
 from gosgd.trainers.loop.restart_checks import OwnLoaders
@@ -35,7 +37,7 @@ class LoopChecks:
         modules: Sequence[nn.Module],
     ) -> None:
         run, job = context.run, context.job
-        self._exchange, self._state, self._batches = exchange, state, context.batches
+        self._exchange, self._state, self._batches = exchange, state, cast(Sequence[LoopBatches], context.batches)
         self._progress, self._modules, self._checks = context.progress, modules, job.checks
         self._resume_checks = Checks(job.checks.allowed)  # which raise at once: a checkpoint would store the mistake
         self._own_loaders: OwnLoaders | None = None
@@ -44,13 +46,13 @@ class LoopChecks:
         self.gradients = GradientComparison(flat.parameters, job, shard)
         self._rates: RateComparison | None = None
         if exchange is not None:
-            optimizers, schedule_steps = state.optimizers, context.progress.schedule_steps
+            optimizers, schedule_steps = state.loop_optimizers, context.progress.schedule_steps
             check_epoch_schedulers(optimizers.step_schedulers, run.train.epochs, state.steps, job.checks)
             if optimizers.step_schedulers:
                 optimizers.after_advance = CollapseWatch(optimizers.all, schedule_steps, job.checks).observe
         if exchange is not None and job.workers > 1:
             attempt = 0 if exchange.traits.rejoins else exchange.me.generation
-            self._rates = RateComparison(exchange.job, state.optimizers.all, state.steps, attempt)
+            self._rates = RateComparison(exchange.job, state.loop_optimizers.all, state.steps, attempt)
         if flat.untrained and ":" in str(getattr(run.exchange, "rule", "")):
             _log.warning(
                 "exchange.rule also acts on %s, which no optimizer trains; if the rule has an outer optimizer, it must"
@@ -59,8 +61,8 @@ class LoopChecks:
             )
 
     @contextlib.contextmanager
-    def iteration(self, position: int) -> Iterator[None]:
-        state, exchange = self._state, self._exchange
+    def iteration(self) -> Iterator[None]:
+        state, exchange, position = self._state, self._exchange, self._progress.step
         if exchange is not None and (not self._batches or any(batches.drawn_early for batches in self._batches)):
             state.inputs.begin_iteration(position, self._modules)
         # A restarted worker may draw the batch with which another one has begun.
@@ -69,6 +71,7 @@ class LoopChecks:
             yield
         if exchange is None:
             return
+        position = self._progress.step  # a worker of `balanced_sync` may have caught up
         self._check_data_position(position)
         self._check_schedule_position(position)
         self._test_suspicions()
@@ -116,7 +119,9 @@ class LoopChecks:
     def _check_schedule_position(self, position: int) -> None:
         state = self._state
         # Reading a rate that is a tensor would wait for the device.
-        rates = [group["lr"] for group in state.optimizers.unscheduled_groups() if isinstance(group.get("lr"), float)]
+        rates = [
+            group["lr"] for group in state.loop_optimizers.unscheduled_groups() if isinstance(group.get("lr"), float)
+        ]
         if state.first_rates.observe(position, list(map(float, rates))) and state.is_restored and not state.iterations:
             self._suspect(
                 "schedule_position",
@@ -127,7 +132,7 @@ class LoopChecks:
     def _check_batches_per_step(self) -> None:
         if not (self._batches and self._progress.uses_epochs):
             return
-        drawn, declared = self._batches[0].drawn_in_step, self._batches[0].options.batches_per_step
+        drawn, declared = self._batches[0].drawn_in_step, self._batches[0].batches_per_step
         self._miscounted_steps = 0 if drawn in (0, declared) else self._miscounted_steps + 1
         if self._miscounted_steps == _MISCOUNTED_STEPS:
             self._checks.fail(

@@ -46,14 +46,23 @@ def find_mismatch(first: dict[str, list[int]], second: dict[str, list[int]]) -> 
 
 
 class CollectiveWatch:
-    """Watches the default group, which only the user's code uses, and DDP's group.
+    """Watches the default group and `worker.group`, which only the user's code uses, and DDP's group.
 
     Args:
         abort: ends the process from another thread.
     """
 
-    def __init__(self, gradient_group: dist.ProcessGroup | None, abort: Callable[[UserError], None]) -> None:
-        groups = {"a collective of torch.distributed": dist.group.WORLD, "a backward pass with DDP": gradient_group}
+    def __init__(
+        self,
+        gradient_group: dist.ProcessGroup | None,
+        worker_group: dist.ProcessGroup | None,
+        abort: Callable[[UserError], None],
+    ) -> None:
+        groups = {
+            "a collective of torch.distributed": dist.group.WORLD,
+            "a collective of worker.group": worker_group,
+            "a backward pass with DDP": gradient_group,
+        }
         safeguard = Safeguard.with_warning("the check for mismatched collectives")
         self._counters = {name: _counter(group, safeguard) for name, group in groups.items() if group is not None}
         self._ranks = {name: dist.get_process_group_ranks(group) for name, group in groups.items() if group is not None}
@@ -70,13 +79,16 @@ class CollectiveWatch:
 
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
-        self._count_before_evaluation = self.count_own_collectives()
+        self._count_before_evaluation = self._count_all()
         yield
         self._check_evaluation(self._count_before_evaluation)  # a collective may return at once, as on NCCL
         self._count_before_evaluation = None
 
+    def _count_all(self) -> int:
+        return sum(count() for count in self._counters.values())
+
     def _check_evaluation(self, count_before: int | None) -> None:
-        if count_before not in (None, self.count_own_collectives()):
+        if count_before not in (None, self._count_all()):
             self._abort(
                 UserError("evaluate: got a collective, expected none, because only one worker calls it; remove it")
             )

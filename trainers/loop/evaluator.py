@@ -10,19 +10,22 @@ from torch import Tensor, nn
 
 from gosgd.configs.user_components import signature
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers.layer_selection import eval_mode
 from gosgd.trainers.checkpoints.best_model import SelectionCriterion
 from gosgd.trainers.checkpoints.final_model import save_model
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.same_held_out import check_same_held_out
 from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
+from gosgd.trainers.loop.batches import LoopBatches
+from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.eval_data import EvalData
 from gosgd.trainers.loop.state import as_scalar
 from gosgd.trainers.run_files.run_summary import RunSummary
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
 from gosgd.trainers.worker.evaluator import Evaluator, MetricSums
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import MODULE_NAMES
 
 DeriveMetrics = Callable[[dict[str, float]], Mapping[str, Any]]
 
@@ -76,29 +79,26 @@ class LoopEvaluator(Evaluator):
     Args:
         evaluate: takes the evaluated step, and then the batch if there is `data`.
         derive: computes additional metrics from the means over all batches.
+        names: of the attached modules that `model` consists of.
     """
 
     def __init__(
         self,
-        run: RunConfig,
-        exchange: Exchange,
+        context: LoopContext,
         model: nn.Module,
         modules: nn.Module,
+        names: Sequence[str],
         evaluate: Callable[..., Any] | None,
-        data: EvalData | None,
-        has_partition: bool,
+        data: Any,
         derive: DeriveMetrics | None,
-        metadata: Mapping[str, str],
     ) -> None:
-        self._run, self._model, self._modules, self._data = run, model, modules, data
-        self._evaluate = evaluate or (lambda *_: {})
-        self.has_partition = has_partition
-        self._device = exchange.flat.vector.device
-        self._derive, self._metadata = derive, metadata
-        self.sharding: ShardedEvaluation | None = None
-        if data is not None:
-            check_same_held_out(exchange.job, data, "pass all held-out samples as eval_data, because gosgd splits them")
-            self.sharding = ShardedEvaluation(exchange, model, data, data, Shard())
+        self._run, self._model, self._modules = context.run, model, modules
+        self._evaluate, self._derive = evaluate or (lambda *_: {}), derive
+        self._device, batches, run = context.device, cast(Sequence[LoopBatches], context.batches), context.run
+        batch_size = batches[0].batch_size // run.train.replicate if batches else 0
+        self._data = None if data is None else EvalData(data, batch_size or None, context.device)
+        self.has_partition = has_partition = any(one.is_partitioned for one in batches)
+        self.model_metadata = {MODULE_NAMES: ".".join(names)}
         if evaluate is not None:
             self.is_pretrained = run.train.init_from is not None
             self.evaluates_local_models = has_partition if run.run.eval_local is None else run.run.eval_local
@@ -107,6 +107,11 @@ class LoopEvaluator(Evaluator):
                 f"got {'train.monitor' if run.train.monitor else 'run.eval_local'} for a loop that does not evaluate,"
                 " expected worker.attach(..., evaluate=function)"
             )
+
+    def connect(self, exchange: Exchange, writers: ShardWriters) -> None:
+        if (data := self._data) is not None:
+            check_same_held_out(exchange.job, data, "pass all held-out samples as eval_data, because gosgd splits them")
+            self.sharding = ShardedEvaluation(exchange, self._model, data, data, writers.shard)
 
     def batches(self, most: int | None = None, local: bool = False) -> Iterator[tuple[Any, int]]:
         return iter([(None, 1)]) if self._data is None else self._data.test_batches()
@@ -145,7 +150,7 @@ class LoopEvaluator(Evaluator):
         return loop_criterion(self._run)
 
     def export(self, folder: Path, metadata: Mapping[str, str]) -> None:
-        save_model(self._model, folder, metadata={**self._metadata, **metadata})
+        save_model(self._model, folder, metadata={**self.model_metadata, **metadata})
 
     def add_to_summary(self, summary: RunSummary, sums: Sequence[MetricSums]) -> None:
         """A loop has no entries of its own."""

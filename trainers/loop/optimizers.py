@@ -68,24 +68,24 @@ class LoopOptimizers:
         self.all = list(dict.fromkeys(inner for optimizer in optimizers for inner in _with_inner(optimizer)))
         self.step_schedulers, self.epoch_schedulers = schedulers, epoch_schedulers
         self.after_advance: Callable[[int], None] = lambda position: None
-        self._schedulers, self._local_objects = [*schedulers, *epoch_schedulers], local_objects
+        self.schedulers, self._local_objects = [*schedulers, *epoch_schedulers], local_objects
         self.settings, self.steps_per_epoch = "", 1
         self._parameter_ids = set(map(id, modules.parameters()))
         self._check_attached()
         self._initial_options = copy.deepcopy([param_group_options(optimizer) for optimizer in self.all])
-        self._counted = [inner for one in self._schedulers for inner in with_inner_schedulers(one)]
+        self._counted = [inner for one in self.schedulers for inner in with_inner_schedulers(one)]
         self._counts = self._step_counts()
-        self._position = 0
-        self._scheduled = [one.optimizer for one in self._schedulers]
+        self.position = 0
+        self._scheduled = [one.optimizer for one in self.schedulers]
         self._saved = [one for one in local_objects if isinstance(one, Optimizer)]
         self._first_seen: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
 
     def _check_attached(self) -> None:
         if not self.all:
             raise UserError("worker.attach: got no optimizer, expected at least one")
-        if len(set(map(id, self._schedulers))) < len(self._schedulers):
+        if len(set(map(id, self.schedulers))) < len(self.schedulers):
             raise UserError("worker.attach: got a scheduler twice, expected it in schedulers= or in epoch_schedulers=")
-        for scheduler in self._schedulers:
+        for scheduler in self.schedulers:
             if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
                 raise UserError(
                     f"worker.attach: got the scheduler {type(scheduler).__name__}, expected an LRScheduler that depends"
@@ -104,7 +104,7 @@ class LoopOptimizers:
         """Call this before the first step, for the schedulers that the loop has not attached in any way."""
         found = find_schedulers(self.all)
         self._scheduled = [scheduler.optimizer for scheduler in found]
-        attached = [*self._schedulers, *(one for one in self._local_objects if isinstance(one, LRScheduler))]
+        attached = [*self.schedulers, *(one for one in self._local_objects if isinstance(one, LRScheduler))]
         known = [inner for one in attached for inner in with_inner_schedulers(one)]
         return OwnSchedulers([one for one in found if one not in known], self.all)
 
@@ -133,12 +133,16 @@ class LoopOptimizers:
 
     def advance(self, position: int) -> None:
         self.check_schedulers()
-        while self._position < position:
-            self._position += 1
-            for scheduler in self.step_schedulers if self._position % self.steps_per_epoch else self._schedulers:
+        while self.position < position:
+            self.position += 1
+            for scheduler in self.step_schedulers if self.position % self.steps_per_epoch else self.schedulers:
                 scheduler.step()
-            self.after_advance(self._position)
-        self._counts = self._step_counts()
+            self.after_advance(self.position)
+        self.continue_at(self.position)
+
+    def continue_at(self, position: int) -> None:
+        """Accept the state that the schedulers have now as that of `position`."""
+        self.position, self._counts = position, self._step_counts()
 
     def check_schedulers(self) -> None:
         for scheduler, count, expected in zip(self._counted, self._step_counts(), self._counts, strict=True):
@@ -153,8 +157,8 @@ class LoopOptimizers:
         return {
             "states": states,
             "given": self._initial_options,
-            "schedulers": len(self._schedulers),
-            "position": self._position,
+            "schedulers": len(self.schedulers),
+            "position": self.position,
             "settings": self.settings,
         }
 
@@ -164,11 +168,11 @@ class LoopOptimizers:
         replayed = copy.deepcopy([param_group_options(optimizer) for optimizer in self.all])
         settings = mask_remembered(state["settings"])  # earlier releases stored the secrets
         is_changed = settings != self.settings or state["given"] != self._initial_options
-        is_changed |= state.get("schedulers", len(self._schedulers)) != len(self._schedulers)
+        is_changed |= state.get("schedulers", len(self.schedulers)) != len(self.schedulers)
         results = []
         for optimizer, saved, given, current in zip(self.all, state["states"], state["given"], replayed, strict=True):
             results.append(restore(optimizer, saved, given, current if is_changed else given))
-            if is_changed and any(scheduler.optimizer is optimizer for scheduler in self._schedulers):
+            if is_changed and any(scheduler.optimizer is optimizer for scheduler in self.schedulers):
                 with keep_addresses(optimizer):
                     for group, options in zip(optimizer.param_groups, current, strict=True):
                         group.update(lr=options["lr"], initial_lr=options["initial_lr"])

@@ -1,11 +1,11 @@
-"""Where a user's loop stands: its step, its epoch and its periodic events."""
+"""Where a training loop stands: its step, its epoch and its periodic events."""
 
 import contextlib
 from collections.abc import Iterator, Sequence
 from numbers import Integral
 
 from gosgd.trainers.config import Train
-from gosgd.trainers.loop.batches import LoopBatches
+from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.utils.errors import UserError
 
 
@@ -22,7 +22,7 @@ class LoopProgress:
         uses_world_size: whether the loop has read it, from which `gosgd compare` estimates the time of one worker.
     """
 
-    def __init__(self, train: Train, batches: Sequence[LoopBatches]) -> None:
+    def __init__(self, train: Train, batches: Sequence[StepBatches]) -> None:
         self._train, self._batches = train, batches
         self.in_schedule = train.schedule_position
         self.step = 0
@@ -32,7 +32,7 @@ class LoopProgress:
         self.uses_epochs = self.uses_world_size = self.uses_micro_batches = False
 
     @property
-    def steps_per_epoch(self) -> int:
+    def steps_per_epoch(self) -> float:
         self.uses_epochs = True
         if self._train.epoch_steps is not None:
             return self._train.epoch_steps
@@ -50,8 +50,8 @@ class LoopProgress:
 
     @property
     def total_steps(self) -> int:
-        if self._train.epochs is not None:
-            return max(1, round(self._train.epochs * self.steps_per_epoch))
+        if self._train.epochs is not None and self.steps_per_epoch:
+            return self._batches[0].steps_in(self._train.epochs)
         assert self._train.steps is not None
         return self._train.steps
 

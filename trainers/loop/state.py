@@ -1,4 +1,4 @@
-"""What the worker logs and checkpoints for a user's loop."""
+"""The part of a checkpoint that holds what a user's loop has attached."""
 
 import dataclasses
 import logging
@@ -9,18 +9,12 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.utils.data import DataLoader, IterableDataset
 
-from gosgd.gossip.communication.recorder import Recorder
-from gosgd.gossip.methods.replication import Replication
-from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
-from gosgd.gossip.weights.orthogonal_updates import orthogonal_share
-from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import to_tree
 from gosgd.regularizers import Regularizer
-from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.loader_position import LoaderPosition
-from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
 from gosgd.trainers.loop.own_schedulers import OwnSchedulers
@@ -28,7 +22,6 @@ from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.loop.restart_checks import FirstValue, InputWatch, Suspicions
 from gosgd.trainers.loop.user_state import Generator, decode, encode, load_encoded
 from gosgd.trainers.run_files.worker_records import LOGGED_BY_WORKER
-from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.torch_settings.rng_state import snapshot_rng
 from gosgd.trainers.worker.replicated_state import ReplicatedState
 from gosgd.trainers.worker.training_state import TrainingState
@@ -61,13 +54,13 @@ class LoopTrainingState(TrainingState):
     """Holds what the loop has attached. `objects` is its `state`, and `batches` may grow until the first step.
 
     Attributes:
-        data_wait: None in simulated time, and without `batches`.
         is_restored: whether a checkpoint was loaded.
         is_extended: whether that checkpoint had completed a shorter job.
         inputs, first_rates: tell whether the loop's own data or schedule begins again after a resume.
     """
 
     divergence_advice = "lower the learning rate or clip the gradients"
+    loading_advice = "raise loader_workers of worker.batches, or num_workers of its DataLoader"
     has_user_state = True
 
     def __init__(
@@ -79,86 +72,33 @@ class LoopTrainingState(TrainingState):
         batches: Sequence[LoopBatches],
         progress: LoopProgress,
         device: torch.device,
-        profile: StepProfiler,
     ) -> None:
-        self.bare_model, self.regularizers, self.optimizers = model, regularizers, optimizers
-        self.objects, self._batches = objects, batches
-        self._progress, self._device, self.profile = progress, device, profile
-        self.data_wait: DataWaitTimer | None = None
+        super().__init__(model, regularizers, optimizers.all, batches, device)
+        self.loop_optimizers, self.objects, self._batches, self._progress = optimizers, objects, batches, progress
         self.is_restored = False
         self.inputs, self.first_rates = InputWatch(), FirstValue()
         self.suspicions = Suspicions()
         self.is_extended = False
         self.own_schedulers = OwnSchedulers()
-        self._shard = Shard()
         self.optimizer_name = "+".join(type(optimizer).__name__ for optimizer in optimizers.all)
-        self.last_metrics = {}
-        self.iterations = 0  # in this process
-        self._logged_iterations = self._logged_samples = 0
-        self._sums: dict[str, tuple[Tensor | float, int]] = {}
         to_tree(self.state_dict())  # reject what cannot be saved now, and not at the first checkpoint
 
-    def _samples(self) -> int:
-        return sum(batches.samples for batches in self._batches)
-
-    @property
-    def samples_per_step(self) -> float:
-        return self._samples() / max(1, self.iterations)
-
-    @property
-    def current_lr(self) -> float | None:
-        lr = self.optimizers.all[0].param_groups[0].get("lr")
-        return None if lr is None else float(lr)
-
-    @property
-    def orthogonal_share(self) -> float | None:
-        return orthogonal_share(self.optimizers.all)
-
-    def log(self, values: Mapping[str, Any]) -> None:
-        for name, value in values.items():
-            if name not in self._sums and LOGGED_BY_WORKER.fullmatch(name):
+    def add_sums(self, totals: Mapping[str, Any], count: Any) -> None:
+        for name in totals if tuple(totals) not in self._sums else ():
+            if LOGGED_BY_WORKER.fullmatch(name):
                 raise UserError(f"worker.log: got {name!r}, expected a name that gosgd does not log itself; rename it")
-            total, count = self._sums.get(name, (0.0, 0))
-            self._sums[name] = total + as_scalar("worker.log", name, value), count + 1
+        scalars = {name: as_scalar("worker.log", name, value) for name, value in totals.items()}
+        super().add_sums(scalars, count if isinstance(count, int) else as_scalar("worker.log_sums", "count", count))
 
-    def _plain_sums(self) -> dict[str, tuple[float, int]]:
-        return {name: (float(total), count) for name, (total, count) in self._sums.items()}
-
-    def figures(self) -> dict[str, Any]:
-        if self.iterations == self._logged_iterations:
-            return {"samples": 0}
-        parts = [self._plain_sums()]
-        if (group := self._shard.group) is not None:
-            parts = [broadcast_plain(parts[0], group, source) for source in range(self._shard.count)]
-        metrics: dict[str, Any] = {"samples": self._samples() - self._logged_samples or None}
-        for name in dict.fromkeys(name for part in parts for name in part):
-            totals, counts = zip(*(part[name] for part in parts if name in part), strict=True)
-            metrics[name] = sum(totals) / sum(counts)
-        if self.data_wait is not None:
-            metrics["data_wait_fraction"] = self._shard.sum(self.data_wait.pop_wait_fraction())[0] / self._shard.count
-        self._sums, self.averaged_steps = {}, 0
-        self._logged_iterations, self._logged_samples = self.iterations, self._samples()
-        return metrics
-
-    def seek(self, global_step: int) -> None:
-        for batches in self._batches:
-            batches.stream.join(global_step * batches.options.batches_per_step)
-
-    @property
-    def streams(self) -> list[Batches]:
-        return [batches.stream for batches in self._batches]
+    def shared_objects(self) -> list[Any]:
+        return [_SharedWithPeers(self), *(one for one in self.objects.values() if isinstance(one, GradScaler))]
 
     def has_missed_event(self) -> bool:
         return self._progress.has_event_until(self.steps - 1)
 
-    def record_to(self, recorder: Recorder, averages_gradients: bool) -> None:
-        if self.data_wait is not None:
-            self.data_wait.recorder = recorder
-
     def close(self) -> None:
         self.inputs.close()
-        for batches in self._batches:
-            batches.close()
+        super().close()
 
     def state_dict(self) -> dict[str, Any]:
         self.inputs.read_pending()
@@ -166,7 +106,7 @@ class LoopTrainingState(TrainingState):
             "first_values": [dataclasses.asdict(one) for one in (self.inputs.first, self.first_rates)],
             "suspicions": sorted(self.suspicions.current),
             "is_complete": self.has_ended,
-            "optimizer": encode(self.optimizers.state_dict()),
+            "optimizer": encode(self.loop_optimizers.state_dict()),
             "last_position": self._progress.last_position,
             "epoch_steps": self.epoch_steps,
             "batches": [dict(batches.stream.state_dict()) for batches in self._batches],
@@ -196,15 +136,15 @@ class LoopTrainingState(TrainingState):
         self.is_extended = state.get("is_complete", False)
         position = self._progress.in_schedule(max(0, self._progress.last_position))
         optimizer_state = decode(state["optimizer"]) | {"position": position}
-        if not optimizer or not self.optimizers.load_state_dict(optimizer_state):
+        if not optimizer or not self.loop_optimizers.load_state_dict(optimizer_state):
             _log.warning("the checkpoint is from a different optimizer: the optimizer state starts empty")
         process_state = self._load_process_state(state, own)
-        self.averaged_steps, self._sums = process_state["unlogged_metrics"] or (0, {})
+        self._restore_sums(*process_state["unlogged_metrics"] or (0, {}))
         if not self.is_restored:  # a follower in a new job keeps what it has initialized
             return
         self._load_loaders(process_state)
         self.own_schedulers.load_state_dict(process_state.get("schedulers", {}))
-        is_own = own and self._shard.index <= len(state.get("processes", ()))
+        is_own = own and self.shard.index <= len(state.get("processes", ()))
         for name, value in self._own_objects().items():
             if isinstance(value, Generator) and not is_own:  # two processes would draw the same numbers
                 continue
@@ -230,7 +170,7 @@ class LoopTrainingState(TrainingState):
         """Let a worker with other weights continue, with fresh moments but the options that the loop may have set."""
         options = [saved | {"state": {}} for saved in state["optimizer"]["states"]]
         self.load_state_dict(state | {"optimizer": state["optimizer"] | {"states": options}}, own=own)
-        self.averaged_steps, self._sums = 0, {}
+        self._restore_sums(0, {})
 
     def _load_loaders(self, process_state: dict[str, Any]) -> None:
         for batches, saved in zip(self._batches, process_state.get("loaders", ()), strict=False):
@@ -245,7 +185,7 @@ class LoopTrainingState(TrainingState):
         partitions = [batches.partitioning for batches in self._batches]
         if not state["partitions"]:  # the loop has handed its own loader to `worker.batches` since
             for batches in self._batches:
-                position = batches.stream.position_of(completed * batches.options.batches_per_step)
+                position = batches.stream.position_of(completed * batches.batches_per_step)
                 position.pop("pool", None)
                 batches.stream.load_state_dict(position)
             return
@@ -258,6 +198,22 @@ class LoopTrainingState(TrainingState):
             batches.stream.load_state_dict(position)
 
 
+class _SharedWithPeers:
+    """The schedulers and the `state` of a loop, which are the same on all workers of `balanced_sync`."""
+
+    def __init__(self, state: LoopTrainingState) -> None:
+        objects = [one for one in state.objects.values() if not isinstance(one, Generator | GradScaler)]
+        self._optimizers = state.loop_optimizers
+        self._objects = [*self._optimizers.schedulers, state.own_schedulers, *objects]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"position": self._optimizers.position, "objects": [encode(one.state_dict()) for one in self._objects]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for value, saved in zip(self._objects, state["objects"], strict=True):
+            load_encoded(value, saved)
+        self._optimizers.continue_at(state["position"])
+
+
 class ReplicatedLoopState(ReplicatedState, LoopTrainingState):
-    def join(self, replication: Replication) -> None:
-        self._replication, self._shard = replication, replication.shard
+    """The state of a worker with `train.replicate`."""

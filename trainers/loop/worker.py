@@ -1,39 +1,36 @@
-"""`gosgd.Worker`, which a user's training loop gets as its first argument."""
+"""`gosgd.Worker`, which every training loop gets as its first argument."""
 
-import contextlib
-import logging
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
 from typing import Any, cast
 
 import torch
+import torch.distributed as dist
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
 
-from gosgd.configs.user_code_location import calling_line, raised_in_user_code
-from gosgd.configs.user_components import import_object
-from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.trainers.config import RunConfig, get_method_traits
+from gosgd.regularizers import Regularizer
+from gosgd.trainers.config import get_method_traits
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.data.training_digest import training_digest
-from gosgd.trainers.local_step.device_and_threads import choose_device
-from gosgd.trainers.loop.attached import AttachedLoop, LoopStopped
+from gosgd.trainers.local_step.trainer_state import ReplicatedTrainerState, TrainerState
+from gosgd.trainers.loop.attached import AttachedLoop
 from gosgd.trainers.loop.batch_checks import infer_per_process
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches, as_loader, given_batch_size
 from gosgd.trainers.loop.context import LoopContext
+from gosgd.trainers.loop.user_loop import UserLoop
 from gosgd.trainers.loop.user_state import as_stateful
-from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.orthogonal_setup import orthogonalize_if_set
 from gosgd.trainers.shared_batches import check_same_training_set, check_stream, gather_epoch_lengths
-from gosgd.trainers.torch_settings.rng_state import seed_all
+from gosgd.trainers.worker.evaluator import Evaluator
+from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.utils.errors import UserError
-
-_log = logging.getLogger("gosgd")
-_PROCESS_GROUP_ERRORS = re.compile("[Dd]efault process group|env:// rendezvous")
 
 
 class Worker:
@@ -47,7 +44,7 @@ class Worker:
     """
 
     def __init__(self, context: LoopContext) -> None:
-        self._shard = context.job.shard or Shard()
+        self._shard = context.shard
         self.is_main: bool = context.job.rank == self._shard.index == 0
         self.device: torch.device = context.device
         self.seed: int = context.run.seed
@@ -76,6 +73,11 @@ class Worker:
         self._context.progress.uses_world_size = True
         return self._context.job.workers * self._shard.count
 
+    @property
+    def group(self) -> dist.ProcessGroup | None:
+        """The process group of this worker's own processes. Every process of the job must read it, or none."""
+        return self._context.group
+
     @cached_property
     def total_steps(self) -> int:
         """The length of the learning rate schedule. With `train.epochs`, it is known after `batches`."""
@@ -84,7 +86,7 @@ class Worker:
     @property
     def steps_per_epoch(self) -> int:
         """The steps in which all workers together draw the first data set of `batches` once."""
-        return self._context.progress.steps_per_epoch
+        return round(self._context.progress.steps_per_epoch)
 
     @property
     def step(self) -> int:
@@ -116,6 +118,9 @@ class Worker:
         if self._loop is not None and self._loop.has_started:
             raise UserError("got worker.batches() after worker.steps(), expected it before; the iterator never ends")
         run, job, created = self._context.run, self._context.job, self._context.batches
+        if isinstance(dataset, StepBatches):  # the built-in trainer's `data` section has applied its options
+            created.append(dataset)
+            return dataset
         given = BatchOptions.of(**{"batches_per_step": run.train.grad_accum_steps} | options)
         if given.per_process is None:
             batch_size = given_batch_size(as_loader("worker.batches", dataset, given), given)
@@ -139,7 +144,7 @@ class Worker:
         model: Modules,
         optimizer: Optimizer | Sequence[Optimizer],
         *,
-        evaluate: Callable[..., Mapping[str, Any]] | None = None,
+        evaluate: Callable[..., Mapping[str, Any]] | Evaluator | None = None,
         eval_data: Any = None,
         derived_metrics: Callable[[dict[str, float]], Mapping[str, Any]] | None = None,
         schedulers: Sequence[LRScheduler] = (),
@@ -164,11 +169,22 @@ class Worker:
             raise UserError("got a second worker.attach(), expected one; pass all modules and optimizers as lists")
         if not isinstance(state, Mapping | None):
             raise UserError(f'worker.attach: got a {type(state).__name__} as state, expected {{"name": object}}')
-        objects = {name: as_stateful(name, value, self.device) for name, value in (state or {}).items()}
-        self._loop = AttachedLoop(
-            self._context, model, optimizer, schedulers, epoch_schedulers, objects, evaluate, eval_data, derived_metrics
-        )
-        return cast(Modules, self._loop.wrapped)
+        context, objects = self._context, dict(state or {})
+        run, leaves = context.run, tree_leaves(model)
+        if run.loop is None:  # its checkpoints have their own layout, and it needs no checks for a user's mistakes
+            state_class = TrainerState if run.train.replicate == 1 or context.is_solo else ReplicatedTrainerState
+            trained = leaves[0], leaves[1:], cast(Optimizer, optimizer)
+            trainer_state = state_class(run, *trained, objects, context.batches, self.device)
+            loop = AttachedLoop(context, trainer_state, cast(Evaluator | None, evaluate))
+        else:
+            objects = {name: as_stateful(name, value, self.device) for name, value in objects.items()}
+            evaluation = cast(Any, evaluate), eval_data, derived_metrics
+            loop = UserLoop(context, model, optimizer, schedulers, epoch_schedulers, objects, *evaluation)
+        models = [module for module in leaves if not isinstance(module, Regularizer)]
+        orthogonalize_if_set(run.train, models, loop.state.optimizers)
+        wrapped = model if context.is_solo else loop.connect(model)
+        self._loop = loop
+        return cast(Modules, wrapped)
 
     def steps(self) -> Iterator[int]:
         """Restore the checkpoint, if any, and yield each step's position in the learning rate schedule, from 0.
@@ -184,33 +200,45 @@ class Worker:
             )
         return loop.steps()
 
-    def micro_batches(self) -> Iterator[float]:
-        """Yield the weight of each of a step's `train.grad_accum_steps` micro-batches. DDP reduces only in the last."""
-        self._attached("micro_batches")
+    def micro_batches(self) -> Iterator[float | Tensor]:
+        """Yield the weight of each of a step's `train.grad_accum_steps` micro-batches. DDP reduces only in the last.
+
+        With `balanced_sync`, these are this worker's parts of the global batch. There may be any number, or none.
+        """
         self._context.progress.uses_micro_batches = True
-        count = self._context.run.train.grad_accum_steps
-        for _ in range(count - 1):
-            with self.no_sync():
-                yield 1 / count
-        yield 1 / count
+        return iter(self._attached("micro_batches").micro_batches)
+
+    def retry_out_of_memory(self) -> AbstractContextManager[None]:
+        """If the enclosed micro-batch runs out of memory, let `balanced_sync` repeat the step in smaller ones."""
+        return self._attached("retry_out_of_memory").micro_batches
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Accumulate gradients without an all-reduce. As with DDP, enclose the forward and the backward pass."""
+        return self._attached("no_sync").micro_batches.no_sync()
+
+    def profile(self, name: str) -> AbstractContextManager[object]:
+        """Label a part of the step in the trace of `train.profile`."""
+        return self._attached("profile").state.profile.range(name)
+
+    def backward(self, loss: Tensor) -> None:
+        """Call `loss.backward()`, labelled in the trace of `train.profile`."""
+        self._attached("backward").backward(loss)
 
     def log(self, **values: Any) -> None:
         """Average numbers or scalar tensors until the next line of metrics, without waiting for the device."""
-        loop = self._attached("log")
+        self._log("log", values, 1)
+
+    def log_sums(self, sums: Mapping[str, Tensor | float], count: Tensor | float) -> None:
+        """Like `log`, for sums over `count` samples or tokens. The line has the means over all of them."""
+        self._log("log_sums", sums, count)
+
+    def _log(self, method: str, values: Mapping[str, Any], count: Tensor | float) -> None:
+        loop = self._attached(method)
         if loop.has_ended:
             raise UserError(
-                "got worker.log() after the last step, expected it in the loop; return results from evaluate"
+                f"got worker.{method}() after the last step, expected it in the loop; return results from evaluate"
             )
-        loop.state.log(values)
-
-    @contextlib.contextmanager
-    def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients without an all-reduce. As with DDP, enclose the forward and the backward pass."""
-        sync = self._attached("no_sync").gradient_sync
-        with contextlib.ExitStack() as contexts:
-            for wrapper in () if sync is None else sync.wrappers:
-                contexts.enter_context(wrapper.no_sync())
-            yield
+        loop.state.add_sums(values, count)
 
     def _attached(self, method: str) -> AttachedLoop:
         if self._loop is None:
@@ -218,85 +246,3 @@ class Worker:
                 f"got worker.{method}() first, expected `model = worker.attach(model, optimizer)` before it"
             )
         return self._loop
-
-
-def _release_root_logger() -> None:
-    """Move this process's handler to gosgd's logger, because a script's `logging.basicConfig` would do nothing."""
-    root = logging.getLogger()
-    for handler in root.handlers[:1]:
-        root.removeHandler(handler)
-        _log.addHandler(handler)
-        _log.setLevel(root.level)
-        _log.propagate = False
-        root.setLevel(logging.WARNING)
-        logging.lastResort = handler  # so that the launcher still shows the warnings of libraries
-
-
-class AfterTrainingError(Exception):
-    """The code after a loop has raised an error, which is the cause of this one. A restart would not help."""
-
-
-class LoopRunner:
-    """Calls the function of a `loop` section in this process. `abort` ends the process from another thread."""
-
-    def __init__(
-        self, run: RunConfig, directory: RunDirectory, job: Job, resume: bool, abort: Callable[[UserError], None]
-    ) -> None:
-        self._context = LoopContext(run, directory, job, choose_device(run, job), resume, abort)
-        self._worker = Worker(self._context)
-
-    @property
-    def steps(self) -> int:
-        loop = self._worker._loop
-        return 0 if loop is None or loop.exchange is None else loop.exchange.steps
-
-    @property
-    def final_checkpoint_failed(self) -> bool:
-        loop = self._worker._loop
-        return loop is not None and loop.services is not None and loop.services.final_checkpoint_failed
-
-    def work(self) -> bool:
-        """Return whether the training is complete."""
-        with contextlib.suppress(LoopStopped), self._context.cleanup:
-            self._call_function()
-            loop = self._worker._loop
-            if loop is None or not loop.has_started:
-                raise UserError(
-                    "the loop's function has returned without training, expected `model = worker.attach(model,"
-                    " optimizer)` and `for step in worker.steps():`"
-                )
-            if not loop.has_ended:
-                raise UserError(
-                    f"worker {self._worker.rank} has left its loop after {self.steps} steps, expected worker.steps() to"
-                    " end it; remove the `break` or `return`, and set train.steps, or train.monitor for early stopping"
-                )
-            return True
-        return False
-
-    def _call_function(self) -> None:
-        run = self._context.run
-        assert run.loop is not None
-        _release_root_logger()
-        seed_all(0)  # the import may draw random numbers
-        function = import_object(run.loop.path)
-        seed_all(run.seed)
-        try:
-            function(self._worker, **run.loop.options())
-        except SystemExit as end:
-            if not raised_in_user_code(end):  # a stop signal
-                raise
-            if end.code:
-                raise UserError(
-                    f"got sys.exit({end.code!r}) from the loop's function{calling_line(end)}, expected it to return; if"
-                    " it parses the command line, remove parse_args(), and make its options arguments of the function"
-                ) from end
-        except Exception as error:
-            if self._worker._loop is not None and self._worker._loop.has_ended:
-                raise AfterTrainingError("the training is complete, but the code after the loop has failed") from error
-            if isinstance(error, ValueError) and _PROCESS_GROUP_ERRORS.search(str(error)):
-                raise UserError(
-                    f"got a call of torch.distributed{calling_line(error)}, expected none: gosgd creates a process"
-                    " group in worker.attach, and only for several synchronous workers; remove init_process_group and"
-                    " collectives, and use worker.global_rank, worker.world_size, worker.batches and worker.log"
-                ) from error
-            raise

@@ -1,10 +1,9 @@
 """Mixed precision of the forward and backward pass, with loss scaling for float16. Weights stay float32."""
 
 import contextlib
-from typing import Any, Literal
+from typing import Literal
 
 import torch
-from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
@@ -22,36 +21,16 @@ class Precision:
 
     def __init__(self, name: PrecisionName, device: torch.device) -> None:
         self._device_type, self._dtype = device.type, AUTOCAST_DTYPES.get(name)
-        self._device = device
-        self._scaler = GradScaler(device.type, enabled=name == "fp16")
+        self.scaler = GradScaler(device.type, enabled=name == "fp16")
         if device.type != "cpu" and name != "auto":
             torch.set_float32_matmul_precision("highest" if name == "fp32" else "high")
             torch.backends.cudnn.allow_tf32 = name != "fp32"
-
-    def prepare(self) -> None:
-        """Force GradScaler's lazy initialization, so that `step` can be called before any `backward`."""
-        self._scaler.scale(torch.zeros((), device=self._device))
 
     def forward(self) -> contextlib.AbstractContextManager[None]:
         """Return the autocast context for the forward pass."""
         return torch.autocast(self._device_type, self._dtype) if self._dtype else contextlib.nullcontext()
 
-    def backward(self, loss: Tensor) -> None:
-        torch.autograd.backward(self._scaler.scale(loss))
-
-    def unscale(self, optimizer: Optimizer) -> None:
-        self._scaler.unscale_(optimizer)
-
     def step(self, optimizer: Optimizer) -> None:
         """Step the optimizer, unless a gradient overflowed, and update the loss scale."""
-        self._scaler.step(optimizer)
-        self._scaler.update()
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the GradScaler state, which is empty unless the precision is `fp16`."""
-        return self._scaler.state_dict()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the GradScaler state. This is a no-op unless both the checkpoint and this run use `fp16`."""
-        if state:
-            self._scaler.load_state_dict(state)
+        self.scaler.step(optimizer)
+        self.scaler.update()

@@ -8,7 +8,9 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
+from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.best_model import SelectionCriterion
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.run_files.run_summary import RunSummary
 
 
@@ -47,6 +49,11 @@ class Evaluator(ABC):
     evaluates_local_models = False
     has_partition = False
     sharding: Sharding | None = None
+    model_metadata: Mapping[str, str]  # what a saved model stores beside its weights
+
+    @abstractmethod
+    def connect(self, exchange: Exchange, writers: ShardWriters) -> None:
+        """Prepare to evaluate together with the other workers. The services call nothing else before this."""
 
     @abstractmethod
     def batches(self, most: int | None = None, local: bool = False) -> Iterator[Any]:

@@ -27,13 +27,13 @@ def _is_dense_array(value: Any) -> bool:
 class ReplicatedState(TrainingState):
     """Mixin that repeats the leader's calls in its followers. List it before the class that implements them."""
 
-    _replication: Replication
+    replication: Replication
     _restored_follower_states: Sequence[dict[str, Any]] = ()
 
     def gather_process_states(self) -> list[dict[str, Any]]:
-        self._replication.share((_GATHER_STATES, None))
+        self.replication.share((_GATHER_STATES, None))
         states = super().gather_process_states()
-        for index, compression in enumerate(self._replication.gather_compression_states()):
+        for index, compression in enumerate(self.replication.gather_compression_states()):
             states[index]["compression"] = compression
         return states
 
@@ -52,40 +52,40 @@ class ReplicatedState(TrainingState):
         tensors = {index: leaf for index, leaf in enumerate(leaves) if _is_dense_array(leaf)}
         state["optimizer"] = tree_unflatten([None if _is_dense_array(leaf) else leaf for leaf in leaves], structure)
         buffer = io.BytesIO()
-        torch.save((state, unexchanged_state(self.bare_model, self._replication.flat), list(tensors)), buffer)
-        self._replication.share((_LOAD_STATE, buffer.getvalue()))
-        self._replication.share_tensors(list(tensors.values()))
-        self._replication.scatter_compression_states(compression)
+        torch.save((state, unexchanged_state(self.bare_model, self.replication.flat), list(tensors)), buffer)
+        self.replication.share((_LOAD_STATE, buffer.getvalue()))
+        self.replication.share_tensors(list(tensors.values()))
+        self.replication.scatter_compression_states(compression)
 
     def _receive_state(self, state_bytes: bytes) -> None:
         state, model_state, indices = torch.load(io.BytesIO(state_bytes), map_location="cpu", weights_only=True)
         leaves, structure = tree_flatten(state["optimizer"])
-        for index, tensor in zip(indices, self._replication.share_tensors(), strict=True):
+        for index, tensor in zip(indices, self.replication.share_tensors(), strict=True):
             leaves[index] = tensor
-        self._replication.scatter_compression_states([])
+        self.replication.scatter_compression_states([])
         self._restore_regularizers(state["regularizers"])
-        with preserve_state(self._replication.modules[1:]):
+        with preserve_state(self.replication.modules[1:]):
             self.load_state_dict(state | {"optimizer": tree_unflatten(leaves, structure)})
         load_unexchanged_state(self.bare_model, model_state)
 
     def announce_step(self, position: int) -> None:
-        if self._shard.index == 0:
-            self._replication.share((_STEP, position))
+        if self.shard.index == 0:
+            self.replication.share((_STEP, position))
 
     def figures(self) -> dict[str, Any]:
         """Return the training metrics, reduced over the worker's DDP processes."""
-        self._replication.share((_REDUCE_METRICS, None))
+        self.replication.share((_REDUCE_METRICS, None))
         return super().figures()
 
     def end(self) -> None:
         """Tell this worker's other DDP processes to exit."""
         super().end()
-        self._replication.share((_END, None))
+        self.replication.share((_END, None))
 
     def follow(self) -> Iterator[int]:
         """Execute the leader's commands until the end of training, and yield the position of each step."""
         while True:
-            message: tuple[int, Any] = self._replication.share()
+            message: tuple[int, Any] = self.replication.share()
             command, argument = message
             if command == _LOAD_STATE:
                 self._receive_state(argument)
@@ -95,6 +95,6 @@ class ReplicatedState(TrainingState):
                 super().figures()
             elif command == _GATHER_STATES:
                 super().gather_process_states()
-                self._replication.gather_compression_states()
+                self.replication.gather_compression_states()
             else:
                 return

@@ -5,7 +5,6 @@ import logging
 import signal
 import time
 from collections.abc import Generator, Iterator
-from types import FrameType
 from typing import Any
 
 from gosgd import gossip
@@ -102,10 +101,6 @@ class WorkerServices:
     @property
     def is_complete(self) -> bool:
         return self.end_reason is not None and self.end_reason.is_complete
-
-    def interrupt(self, number: int, frame: FrameType | None) -> None:
-        """Handle a stop signal: the worker finishes its current step, saves a checkpoint and leaves the job."""
-        self._stop.interrupt(number, frame)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -219,7 +214,7 @@ class WorkerServices:
         self._evaluation.evaluate_initial_weights()
         self._stop_if_evaluation_aborted()
         self._time_log.start()
-        self.local.record_to(self._recorder, exchange.options.averages_gradients and self.job.workers > 1)
+        self.local.record_to(self._recorder)
         self._update_steps()
         # A restarted worker that rejoins a running job has no evaluation to catch up on, because its peers kept going.
         is_resumed = self._first_step > 0 and (self._should_resume or not self._traits.rejoins)

@@ -17,7 +17,7 @@ from gosgd.launch.jobs.yaml_plan import Components, build_components, check_sett
 from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.batch import to_device
-from gosgd.trainers.local_step.train_step import reported_metrics
+from gosgd.trainers.local_step.components import reported_metrics
 from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import WORKERS_PER_CPU

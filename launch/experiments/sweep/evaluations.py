@@ -8,7 +8,8 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.launch.experiments.sweep.combinations import Combination, prefix_errors_with_run
 from gosgd.launch.jobs.load_config import import_custom_components, locate_errors
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import step_count, training_batches
+from gosgd.trainers.local_step.components import training_batches
+from gosgd.trainers.local_step.task_batches import step_count
 from gosgd.trainers.run_data import load_run_data
 
 _EVALUATIONS_PER_RUN = 20

@@ -18,7 +18,7 @@ from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, to_tensor
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.completed_run import load_completed_run, load_weight_history
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import build_initial_model
+from gosgd.trainers.local_step.components import build_initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 CONFIG = """\

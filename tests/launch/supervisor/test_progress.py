@@ -12,7 +12,7 @@ from gosgd.launch.supervisor import progress
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
-from gosgd.trainers.local_step.train_step import build_initial_model
+from gosgd.trainers.local_step.components import build_initial_model
 from gosgd.trainers.run_files.loggers import Metrics
 
 

@@ -16,7 +16,8 @@ from gosgd.trainers.data.sampling.partitions import ClassesConfig, DirichletConf
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.data.shards import shard_batches
 from gosgd.trainers.data.text.conversations import ConversationData, Conversations
-from gosgd.trainers.local_step.train_step import step_count, training_batches
+from gosgd.trainers.local_step.components import training_batches
+from gosgd.trainers.local_step.task_batches import step_count
 
 LABELS = np.arange(2000) % 10
 

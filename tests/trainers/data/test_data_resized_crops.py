@@ -12,7 +12,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.augmentation import Augment, Crops, random_box
 from gosgd.trainers.data.images.resized_crops import resized_crops
 from gosgd.trainers.data.sampling.samples import TensorSource
-from gosgd.trainers.local_step.train_step import LocalTrainer
+from gosgd.trainers.solo import SoloTrainer
 
 
 def test_crop_boxes_span_configured_scale_and_aspect_ratio_ranges():
@@ -63,7 +63,7 @@ def test_each_shard_decodes_only_its_samples_and_mean_gradient_matches_unsharded
         torch.manual_seed(0)
         model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(48, 2))
         batches = data.batches(rank=0, world_size=1, seed=0)
-        LocalTrainer(run, model, model, batches, data.device, shard=shard).step(0)
+        SoloTrainer(run, model, batches, data.device, shard=shard).step_at(0)
         assert len(next(batches)[0]) == 6 // shard.count
         return model[1].weight.grad
 

@@ -20,7 +20,7 @@ from gosgd.launch.rendezvous.open_job import _make_job_description
 from gosgd.trainers.data import build
 from gosgd.trainers.data.base import CustomData
 from gosgd.trainers.data.preprocessing import Encoding
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
 
 JOB = """
 name: job
@@ -45,7 +45,7 @@ def train(*overrides):
     plan = make_plan(read_run_config("job.yaml", overrides), "auto")
     plan.prepare_directory()
     try:
-        BuiltinRunner(plan.run, plan.directory, Job.from_environment(), resume=True).work()
+        Runner(plan.run, plan.directory, Job.from_environment(), resume=True).work()
     finally:
         plan.directory.release()
     return gosgd.open_run("run")

@@ -15,7 +15,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
@@ -40,7 +40,7 @@ def train(*overrides):
     small = ["model.path=tiny", "train.steps=4", "optimizer.lr=3e-2", "run={workers: 1, tensorboard: false}"]
     loaded, directory = load("finetune", [*small, *overrides], RunConfig), RunDirectory("run")
     directory.prepare(loaded, workers=1)
-    BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False).work()
+    Runner(loaded.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
 
 

@@ -14,7 +14,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.progress import format_summary
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
 from gosgd.utils.errors import UserError
 
 BEST = Path("run/best/model.safetensors")
@@ -37,7 +37,7 @@ def train(*overrides):
     planned = plan(*overrides)
     planned.prepare_directory()
     try:
-        BuiltinRunner(planned.run, planned.directory, job := Job.from_environment(), resume=True).work()
+        Runner(planned.run, planned.directory, job := Job.from_environment(), resume=True).work()
         job.checks.raise_deferred()
     finally:
         planned.directory.release()

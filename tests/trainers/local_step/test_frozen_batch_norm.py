@@ -13,8 +13,9 @@ from gosgd.configs import load
 from gosgd.regularizers import MeanSquare
 from gosgd.trainers import data
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_model
+from gosgd.trainers.local_step.components import build_model
 from gosgd.trainers.optim.parameter_patterns import freeze, freeze_batch_norm
+from gosgd.trainers.solo import SoloTrainer
 from gosgd.utils.errors import UserError
 
 
@@ -34,7 +35,7 @@ def test_frozen_batch_norm_step_matches_pytorch_eval_mode(patterns, blocks):
 
     freeze_batch_norm(model, patterns)
     run = load("digits", ["train.steps=1", "optimizer={name: sgd, lr: 0.1, weight_decay: 0.1}"], RunConfig).config
-    LocalTrainer(run, model, model, Same(x, y), x.device).step(0)
+    SoloTrainer(run, model, Same(x, y), x.device).step_at(0)
     torch.testing.assert_close(model.state_dict(), expected.state_dict())
 
 

@@ -16,8 +16,9 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.local_step.components import to_channels_last
 from gosgd.trainers.local_step.device_and_threads import choose_device
-from gosgd.trainers.local_step.train_step import LocalTrainer, to_channels_last
+from gosgd.trainers.solo import SoloTrainer
 from gosgd.trainers.torch_settings import rng_state
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.trainers.torch_settings.profiling import ProfileOptions, StepProfiler
@@ -67,7 +68,7 @@ def task():
 
 
 def trainer(folder, model, batches, *overrides, **options):
-    return LocalTrainer(run_of(folder, *overrides), model, model, batches, torch.device("cpu"), **options)
+    return SoloTrainer(run_of(folder, *overrides), model, batches, torch.device("cpu"), **options)
 
 
 def trained(folder, *overrides, steps=30):
@@ -75,7 +76,7 @@ def trained(folder, *overrides, steps=30):
     model = nn.Linear(6, 3)
     local = trainer(folder, model, task(), *overrides)
     for step in range(steps):
-        local.step(step)
+        local.step_at(step)
     return model, local
 
 
@@ -86,7 +87,7 @@ def test_reduced_precision_is_close_to_fp32_and_keeps_float32_weights(tmp_path, 
     assert model.weight.dtype == torch.float32
     torch.testing.assert_close(model.weight, exact.weight, rtol=0.05, atol=0.03)
     assert torch.equal(model.weight, exact.weight) == (precision == "tf32"), "only GPUs have TF32"
-    assert local.figures()["loss"] > 0
+    assert local.state.figures()["loss"] > 0
 
 
 def test_auto_precision_preserves_torch_tf32_settings(monkeypatch):
@@ -108,15 +109,15 @@ def test_gradient_overflow_skips_step_and_halves_loss_scale(tmp_path, optimizer)
         torch.manual_seed(1)
         model, batches = nn.Linear(6, 3), task()
         local = trainer(tmp_path, model, batches, "train.precision=fp16", f"optimizer={optimizer}")
-        before, scale = model.weight.detach().clone(), local.state_dict()["scaler"]["scale"]
+        before, scale = model.weight.detach().clone(), local.state.state_dict()["scaler"]["scale"]
         if overflows:
             inputs, batches.inputs = batches.inputs, 1e4 * batches.inputs
-            local.step(0)
+            local.step_at(0)
             assert torch.equal(model.weight, before)
-            assert local.state_dict()["scaler"]["scale"] == scale / 2
+            assert local.state.state_dict()["scaler"]["scale"] == scale / 2
             batches.inputs = inputs
         for _ in range(3):
-            local.step(0)
+            local.step_at(0)
         assert not torch.equal(model.weight, before)
         ends.append(model.weight.detach())
     torch.testing.assert_close(*ends, rtol=1e-3, atol=1e-4)  # skipped steps have no effect
@@ -124,26 +125,26 @@ def test_gradient_overflow_skips_step_and_halves_loss_scale(tmp_path, optimizer)
 
 def test_loss_scale_is_restored_from_checkpoint_unless_precision_changes(tmp_path):
     _, local = trained(tmp_path, "train.precision=fp16", steps=1)
-    state = local.state_dict()
+    state = local.state.state_dict()
     state["scaler"]["scale"] = 8.0
     _, again = trained(tmp_path, "train.precision=fp16", steps=1)
-    again.load_state_dict(state)
-    assert again.state_dict()["scaler"]["scale"] == 8.0
+    again.state.load_state_dict(state)
+    assert again.state.state_dict()["scaler"]["scale"] == 8.0
     _, other = trained(tmp_path, steps=1)
-    other.load_state_dict(state)
-    assert other.state_dict()["scaler"] == {}
+    other.state.load_state_dict(state)
+    assert other.state.state_dict()["scaler"] == {}
     del state["scaler"], state["device_generator"]  # as in a checkpoint of an older release
-    again.load_state_dict(state)
+    again.state.load_state_dict(state)
 
 
 def test_rng_state_is_restored_only_from_same_workers_checkpoint(tmp_path):
     _, local = trained(tmp_path, steps=1)
-    state = local.state_dict()
+    state = local.state.state_dict()
     torch.manual_seed(5)
     mine = torch.get_rng_state()
-    local.load_state_dict(state, own=False)
+    local.state.load_state_dict(state, own=False)
     assert torch.equal(torch.get_rng_state(), mine)
-    local.load_state_dict(state)
+    local.state.load_state_dict(state)
     assert torch.equal(torch.get_rng_state(), state["generator"])
 
 
@@ -174,7 +175,7 @@ def test_non_tensor_model_output_is_rejected_in_training(tmp_path):
 
     local = trainer(tmp_path, Auxiliary(6, 3), task())
     with pytest.raises(ValueError, match=r"got a tuple from the model, expected logits \[32, classes\]"):
-        local.step(0)
+        local.step_at(0)
 
 
 @pytest.mark.slow
@@ -230,7 +231,7 @@ def test_channels_last_survives_parameter_flattening_and_changes_fingerprint(tmp
     ones = trainer(tmp_path, plain, batches), trainer(tmp_path, last, batches, "train.channels_last=true")
     for step in range(5):
         for one in ones:
-            one.step(step)
+            one.step_at(step)
     assert all(seen)
     for name, tensor in plain.state_dict().items():
         torch.testing.assert_close(last.state_dict()[name], tensor, rtol=1e-3, atol=1e-4)
@@ -238,9 +239,10 @@ def test_channels_last_survives_parameter_flattening_and_changes_fingerprint(tmp
 
 def test_profiler_trace_labels_phases_of_requested_steps(tmp_path):
     profile = StepProfiler(ProfileOptions(start=3, steps=2), tmp_path / "profile" / "trace.json")
-    local = trainer(tmp_path, nn.Linear(6, 3), task(), "train.grad_accum_steps=2", profile=profile)
+    local = trainer(tmp_path, nn.Linear(6, 3), task(), "train.grad_accum_steps=2")
+    local.state.profile = profile
     for step in range(8):
-        local.step(step)
+        local.step_at(step)
         with profile.range("exchange"):
             pass
     events = json.loads((tmp_path / "profile" / "trace.json").read_text())["traceEvents"]

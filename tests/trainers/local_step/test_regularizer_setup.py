@@ -16,7 +16,8 @@ from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model
+from gosgd.trainers.local_step.components import build_initial_model
+from gosgd.trainers.solo import SoloTrainer
 
 RUN = """
 name: tiny
@@ -143,7 +144,7 @@ def gradients_on_sequences(folder, regularizer, *overrides):
     data, device = datasets.build(run.data), torch.device("cpu")
     model = build_initial_model(run, data, device)
     batches, regularizers = data.batches(rank=0, world_size=1, seed=0), regularizer_setup.build(run, model, data)
-    LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data)).step(0)
+    SoloTrainer(run, model, batches, device, regularizers, task=tasks.build(run.task, data)).step_at(0)
     return [parameter.grad for parameter in model.parameters()]
 
 

@@ -13,7 +13,8 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import data
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.text.text_dataset import TextConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, build_model
+from gosgd.trainers.local_step.components import build_initial_model, build_model
+from gosgd.trainers.solo import SoloTrainer
 from gosgd.trainers.tasks import Classification, LanguageModel
 from gosgd.trainers.tasks.base import IGNORE_INDEX
 from gosgd.trainers.tasks.classification import ClassificationConfig
@@ -34,7 +35,7 @@ SHORT = torch.full((4, 6), IGNORE_INDEX).index_put((torch.tensor([0, 2, 2, 2, 3]
 class Given:
     """A batch iterator that yields the given batches."""
 
-    steps_per_epoch = 1
+    steps_per_epoch = batch_size = 1
 
     def __init__(self, *batches):
         self._batches = iter(batches)
@@ -73,7 +74,7 @@ def moved(folder, task, model, batches, *overrides, shard=None):
     (folder / "run.yaml").write_text(RUN)
     run, before = load(folder / "run.yaml", overrides, RunConfig).config, model
     model = copy.deepcopy(model)
-    LocalTrainer(run, model, model, Given(*batches), torch.device("cpu"), task=task, shard=shard).step(0)
+    SoloTrainer(run, model, Given(*batches), torch.device("cpu"), task=task, shard=shard).step_at(0)
     return [old.detach() - new.detach() for old, new in zip(before.parameters(), model.parameters(), strict=True)]
 
 
@@ -111,9 +112,9 @@ def test_the_reported_loss_does_not_depend_on_how_a_batch_is_split(tmp_path):
         run = load(tmp_path / "run.yaml", [f"train.grad_accum_steps={parts}"], RunConfig).config
         batches = Given(*zip(x.chunk(parts), y.chunk(parts), strict=True))
         own = copy.deepcopy(model)
-        local = LocalTrainer(run, own, own, batches, torch.device("cpu"), task=Classification(ClassificationConfig()))
-        local.step(0)
-        figures = local.figures()
+        local = SoloTrainer(run, own, batches, torch.device("cpu"), task=Classification(ClassificationConfig()))
+        local.step_at(0)
+        figures = local.state.figures()
         assert (figures["loss"], figures["samples"]) == (pytest.approx(expected, rel=1e-5), 8)
 
 

@@ -12,8 +12,8 @@ from torch import nn
 
 from gosgd.configs import load
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.optim.optimizers import OPTIMIZERS
+from gosgd.trainers.solo import SoloTrainer
 
 OPTIONS = "lr: 0.01, weight_decay: 0.1, decay: weights, schedule: {name: cosine}, groups: [{match: '[02].*', lr: 0.03}]"
 
@@ -24,7 +24,7 @@ def trainer(optimizer, frozen=True):
     model[:2].requires_grad_(not frozen)
     overrides = ["train.steps=8", f"optimizer={{name: {optimizer}, {OPTIONS}}}"]
     batches = Same(torch.randn(6, 3), torch.arange(6) % 3)
-    return LocalTrainer(load("digits", overrides, RunConfig).config, model, model, batches, torch.device("cpu"))
+    return SoloTrainer(load("digits", overrides, RunConfig).config, model, batches, torch.device("cpu"))
 
 
 def unfreeze_gradually(local, steps):
@@ -32,7 +32,7 @@ def unfreeze_gradually(local, steps):
     for step in steps:
         local.bare_model[1].requires_grad_(2 <= step <= 4)
         local.bare_model[0].requires_grad_(step >= 4)
-        local.step(step)
+        local.step_at(step)
     return local.bare_model.state_dict()
 
 
@@ -42,7 +42,7 @@ def test_the_result_equals_that_of_an_optimizer_that_had_all_layers_from_the_sta
     torch.testing.assert_close(found, expected)
 
 
-@pytest.mark.parametrize("part", [lambda local: local, lambda local: local.optimizer], ids=["checkpoint", "peer"])
+@pytest.mark.parametrize("part", [lambda local: local.state, lambda local: local.optimizer], ids=["checkpoint", "peer"])
 @pytest.mark.parametrize(("saved_at", "loaded_at"), [(1, 0), (3, 0), (6, 0), (6, 3), (3, 6)])
 def test_a_loaded_state_contains_the_unfrozen_layers(part, saved_at, loaded_at):
     first, second = trainer("muon"), trainer("muon")
@@ -92,7 +92,7 @@ def test_muon_finds_the_roles_of_layers_that_are_unfrozen_later():
         model = seeded(two_heads_first).requires_grad_(False)
         model.first.requires_grad_()
         run = load("digits", ["train.steps=8", "optimizer={name: muon}"], RunConfig).config
-        return LocalTrainer(run, model, model, Same(torch.randn(6, 8), torch.arange(6) % 3), torch.device("cpu"))
+        return SoloTrainer(run, model, Same(torch.randn(6, 8), torch.arange(6) % 3), torch.device("cpu"))
 
     def two_heads_first():
         def function(m, x):
@@ -102,10 +102,10 @@ def test_muon_finds_the_roles_of_layers_that_are_unfrozen_later():
         return Model(function, head=linear(3), other_head=linear(3), bare=(8, 8), first=linear(), stem=linear())
 
     local, resumed = make(), make()
-    local.step(0)
+    local.step_at(0)
     local.bare_model.requires_grad_()
-    local.step(1)
-    resumed.load_state_dict(copy.deepcopy(local.state_dict()))
+    local.step_at(1)
+    resumed.state.load_state_dict(copy.deepcopy(local.state.state_dict()))
     for one in local, resumed:
         states = {name: one.optimizer.state[weight] for name, weight in one.bare_model.named_parameters()}
         assert {name for name in states if "momentum_buffer" in states[name]} == {"bare", "first.weight", "stem.weight"}

@@ -26,7 +26,6 @@ from gosgd.trainers.loop.optimizers import LoopOptimizers
 from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.loop.state import LoopTrainingState
 from gosgd.trainers.loop.user_state import as_stateful, decode, encode
-from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.utils.errors import UserError
 
 CPU = torch.device("cpu")
@@ -228,15 +227,15 @@ class Memory(dict):
 def state_with(memory):
     progress, objects = LoopProgress(Train(steps=10), []), {"memory": as_stateful("memory", memory, CPU)}
     progress.last_position = 0
-    return LoopTrainingState(nn.Linear(1, 1), [], scheduled(0.1, 10), objects, [], progress, CPU, StepProfiler())
+    return LoopTrainingState(nn.Linear(1, 1), [], scheduled(0.1, 10), objects, [], progress, CPU)
 
 
 def test_numpy_state_and_unlogged_metrics_survive_a_checkpoint():
     saved, memory = state_with(Memory(rewards=np.arange(3.0), best=np.float32(2))), Memory()
-    saved.log({"loss": torch.tensor(1.0), "rare": 5})
+    saved.add_sums({"loss": torch.tensor(1.0), "rare": 5}, 1)
     resumed = state_with(memory)
     resumed.load_state_dict(from_tree(*to_tree(saved.state_dict())))
-    resumed.log({"loss": np.float32(2)})
+    resumed.add_sums({"loss": np.float32(2)}, 1)
     resumed.iterations += 1
     assert resumed.figures() == {"samples": None, "loss": 1.5, "rare": 5}
     assert (memory["rewards"].tolist(), type(memory["best"])) == ([0, 1, 2], np.float32)
@@ -279,7 +278,7 @@ def test_state_that_cannot_be_saved_and_reserved_metrics_are_rejected():
     with pytest.raises(UserError, match=r"builtins\.set in state\.memory\.seen"):
         state_with(Memory(seen=set()))
     with pytest.raises(UserError, match="got 'step'"):
-        state_with(Memory()).log({"step": 1})
+        state_with(Memory()).add_sums({"step": 1}, 1)
 
 
 def test_the_ddp_wrapper_has_the_attributes_and_the_state_dict_of_its_model():

@@ -24,7 +24,7 @@ from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
 
 transformers = pytest.importorskip("transformers")
 hub_utils = pytest.importorskip("huggingface_hub.utils")
@@ -82,7 +82,7 @@ def test_only_the_answers_of_a_chat_are_targets():
 def test_transformers_loads_the_final_folder_with_the_reported_loss(overrides, capsys):
     given, directory = loaded(*overrides), RunDirectory(Path("run"))
     directory.prepare(given, workers=1)
-    worker = BuiltinRunner(given.config, directory, Job.from_environment(), resume=False)
+    worker = Runner(given.config, directory, Job.from_environment(), resume=False)
     worker.work()
     directory.release()
     is_lora = "model.lora=2" in overrides
@@ -90,13 +90,15 @@ def test_transformers_loads_the_final_folder_with_the_reported_loss(overrides, c
     assert Path("run/final/model.safetensors").exists() != is_lora
     model = transformers.AutoModelForCausalLM.from_pretrained("run/final", use_kernels=False)
     tokenizer = transformers.AutoTokenizer.from_pretrained("run/final")
-    own = worker.data.tokenizer
+    own = worker.components.evaluator._data.tokenizer
     assert tokenizer.encode(TEXTS[0]) == (own.encode(TEXTS[0]) if own else list(TEXTS[0].encode()))
-    inputs, targets = map(torch.cat, zip(*worker.data.test_batches(), strict=True))
+    inputs, targets = map(torch.cat, zip(*worker.components.evaluator._data.test_batches(), strict=True))
     loss = functional.cross_entropy(model(inputs).logits.flatten(0, 1), targets.flatten()).item()
     summary = json.loads(directory.summary.read_text())
     assert summary["loss"] == pytest.approx(loss, abs=1e-4)
-    assert summary["bits_per_byte"] == pytest.approx(loss / math.log(2) / worker.data.bytes_per_token, abs=1e-3)
+    assert summary["bits_per_byte"] == pytest.approx(
+        loss / math.log(2) / worker.components.evaluator._data.bytes_per_token, abs=1e-3
+    )
     evaluations = lines(directory.metrics)
     assert [line["step"] for line in evaluations] == ([0, 4] if "GPT2" not in str(overrides) else [4])
     if len(evaluations) == 2:
@@ -297,7 +299,7 @@ def test_reloaded_best_and_final_adapters_reproduce_logged_loss():
     )
     directory = RunDirectory(Path("run"))
     directory.prepare(given, workers=1)
-    BuiltinRunner(given.config, directory, Job.from_environment(), resume=False).work()
+    Runner(given.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
     run = gosgd.open_run("run")
     assert run.evaluate()["loss"] == pytest.approx(run.summary["loss"])

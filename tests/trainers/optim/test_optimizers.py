@@ -11,10 +11,11 @@ from gosgd.configs import load
 from gosgd.configs.component_registry import Custom
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model
+from gosgd.trainers.local_step.components import build_initial_model
 from gosgd.trainers.optim import QHM
 from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRateScheduler
 from gosgd.trainers.optim.optimizers import OPTIMIZERS, build, param_group_options, restore
+from gosgd.trainers.solo import SoloTrainer
 from gosgd.trainers.torch_settings.precision import Precision
 
 ADAPTER = TypeAdapter(OPTIMIZERS.field())
@@ -217,10 +218,10 @@ def test_custom_optimizer_follows_lr_schedule(tmp_path):
     data = datasets.build(run.data)
     model = build_initial_model(run, data, torch.device("cpu"))
     batches = data.batches(rank=0, world_size=1, seed=0)
-    local = LocalTrainer(run, model, model, batches, torch.device("cpu"))
+    local = SoloTrainer(run, model, batches, torch.device("cpu"))
     rates = []
     for step in range(8):
-        local.step(step)
+        local.step_at(step)
         rates.append(local.optimizer.param_groups[0]["lr"])
     assert isinstance(local.optimizer, torch.optim.NAdam)
     assert rates == pytest.approx([0.05, 0.1, 0.1, 0.1, 0.01, 0.01, 0.01, 0.01])
@@ -240,7 +241,7 @@ def test_optimizer_factory_can_define_parameter_groups(tmp_path):
     data = datasets.build(run.data)
     model = build_initial_model(run, data, torch.device("cpu"))
     batches = data.batches(rank=0, world_size=1, seed=0)
-    local = LocalTrainer(run, model, model, batches, torch.device("cpu"))
+    local = SoloTrainer(run, model, batches, torch.device("cpu"))
     assert [len(group["params"]) for group in local.optimizer.param_groups] == [2, 2]
 
 
@@ -354,7 +355,7 @@ def weights_after_an_overflow(make_optimizer):
     optimizer, precision = make_optimizer([{"params": [weights]}]), Precision("fp16", torch.device("cpu"))
     for factor in (torch.inf, 1.0, 2.0, 3.0):
         optimizer.zero_grad()
-        precision.backward(factor * weights.sum())
+        precision.scaler.scale(factor * weights.sum()).backward()
         precision.step(optimizer)
     return weights.detach()
 

@@ -21,7 +21,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.trainers.runner import Runner
 
 CALLS = []
 
@@ -91,7 +91,7 @@ def test_hung_logger_does_not_block_graceful_shutdown(tmp_path, monkeypatch):
     directory = RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
     began = time.monotonic()
-    assert not BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False).work()
+    assert not Runner(loaded.config, directory, Job.from_environment(), resume=False).work()
     assert time.monotonic() - began < 60
     ENDED.set()
     directory.release()

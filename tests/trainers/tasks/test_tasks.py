@@ -22,13 +22,14 @@ from gosgd.launch.cli import main
 from gosgd.trainers import data, tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
+from gosgd.trainers.local_step.components import build_initial_model, training_batches
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.runner import Runner
+from gosgd.trainers.solo import SoloTrainer
 from gosgd.trainers.tasks import Classification, Task
 from gosgd.trainers.tasks.base import IGNORE_INDEX
 from gosgd.trainers.tasks.classification import ClassificationConfig
 from gosgd.trainers.tasks.language_model import LanguageModel, LanguageModelConfig
-from gosgd.trainers.trainer import BuiltinRunner
 
 HERE = "test_tasks"
 CONFIG = """
@@ -138,12 +139,12 @@ def trained(*overrides: str, steps: int = 30):
     run = load("text.yaml", overrides, RunConfig).config
     samples, device = data.build(run.data), torch.device("cpu")
     model, task = build_initial_model(run, samples, device), tasks.build(run.task, samples)
-    local = LocalTrainer(run, model, model, worker_batches(run, samples, (0, 0), 1), device, task=task)
+    local = SoloTrainer(run, model, training_batches(run, samples, (0, 0), 1), device, task=task)
     for step in range(steps):
         if step == steps - 5:
-            local.figures()
-        local.step(step)
-    return local.figures(), evaluate(task, model, samples.test_batches())
+            local.state.figures()
+        local.step_at(step)
+    return local.state.figures(), evaluate(task, model, samples.test_batches())
 
 
 @pytest.mark.slow
@@ -177,7 +178,7 @@ def test_label_smoothing_and_class_weights_change_only_the_training_loss():
 def test_language_model_trains_and_generates_text(capsys, tmp_path):
     loaded, directory = load("text.yaml", [], RunConfig), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
-    BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False).work()
+    Runner(loaded.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
     summary = json.loads(directory.summary.read_text())
     assert summary["loss"] < 1 and "accuracy" not in summary
@@ -288,13 +289,13 @@ def test_gossip_job_is_marked_finished_even_if_final_evaluation_fails(tmp_path, 
     options = [*custom, f"task={{name: '{HERE}:Unmeasured'}}", "train.steps=3", f"exchange.method={method}"]
     loaded, directory = load("text.yaml", options, RunConfig), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
-    worker = BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False)
+    worker = Runner(loaded.config, directory, Job.from_environment(), resume=False)
     with pytest.raises(KeyError):
         worker.work()
     directory.release()
     assert (directory.final / "model.safetensors").is_file()
-    assert (worker.exchange.status.job_phase == JobPhase.OVER) == over
-    worker.exchange.abandon()
+    assert (worker.loop.exchange.status.job_phase == JobPhase.OVER) == over
+    worker.loop.exchange.abandon()
 
 
 @pytest.mark.slow

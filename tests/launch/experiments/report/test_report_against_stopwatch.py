@@ -18,7 +18,7 @@ from test_report_groups import figures, rows_of
 from gosgd.launch.experiments.report import tables
 from gosgd.launch.experiments.report.target import Target
 from gosgd.launch.experiments.sweep.comparison import read_runs
-from gosgd.trainers.local_step.train_step import LocalTrainer
+from gosgd.trainers.worker.training_state import TrainingState
 
 pytestmark = pytest.mark.slow
 STEPS, LOG_EVERY, BATCH_SIZE = 20, 5, 8
@@ -94,14 +94,14 @@ def test_throughput_of_the_job_and_of_each_worker(overrides):
 
 def test_a_wait_for_the_metrics_does_not_postpone_the_start(monkeypatch):
     """Simulate a GPU, on which reading the metrics blocks until the queued steps have finished."""
-    really, called = LocalTrainer.figures, []
+    really, called = TrainingState.figures, []
 
     def slowly(self):
         called.append(time.time())
         time.sleep(0.5)
         return really(self)
 
-    monkeypatch.setattr(LocalTrainer, "figures", slowly)
+    monkeypatch.setattr(TrainingState, "figures", slowly)
     single_worker.train("digits", "run.log_every=1")
     (run,) = read_runs([Path("run")])
     assert run.began < called[0]
