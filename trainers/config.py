@@ -182,7 +182,6 @@ _DONE_BY_LOOP = {
     "train.keep_encoding": "the loop encodes its own data",
     "train.freeze": "set requires_grad before worker.attach",
     "train.freeze_batch_norm": "put these layers into evaluation mode in the loop",
-    "run.eval_test": "test the model after the loop, and load the best one with open_run(...).load_model",
     "run.eval_samples": "choose the samples in the function `evaluate`, or in eval_data",
 }
 """The built-in trainer's keys, and why a `loop` job rejects them."""
@@ -260,13 +259,12 @@ class RunConfig(Config):
                 raise InvalidKeyError(
                     (section_name, name), f"got {describe(value)}, expected no such key with `loop`: {advice}"
                 )
-        if self.exchange.method == "balanced_sync":
-            raise InvalidKeyError(
-                ("exchange", "method"),
-                "got balanced_sync, expected another method with `loop`, because it has to divide each batch and run"
-                " the backward pass itself; use fully_sync, or `gosgd run`",
-            )
         return self
+
+    @property
+    def held_out(self) -> Any:
+        """The split that the job evaluates. It is None if a loop or a data function chooses by itself."""
+        return self.data.held_out if self.loop is None else self.loop.options().get("held_out")
 
     def require_built_in_trainer(self) -> None:
         if self.loop is not None:

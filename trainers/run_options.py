@@ -34,8 +34,8 @@ class RunOptions(Config):
         eval_at_start: also evaluate the initial weights; null: if they come from transformers or `train.init_from`.
         eval_local: also evaluate each worker's local model, and report the means as `local_accuracy`, `local_loss` and
             so on; null: only with `data.partition`.
-        eval_test: after a run with `data.held_out: validation`, score the best model, or else the final one, on the
-            test set; null: only with `train.monitor`.
+        eval_test: after a run with `held_out: validation`, score the best model, or else the final one, on the test
+            set; null: only with `train.monitor`.
         eval_samples: maximum number of test samples in evaluations during training, which delay the evaluating worker;
             null: all. The final model is evaluated on all.
         tensorboard: also write the metrics for TensorBoard.

@@ -158,11 +158,11 @@ def _keep_global_batch_size(loaded: _ReloadableConfig, resume: str) -> _Reloadab
     if stored is None or stored.exchange.method != run.exchange.method or run.exchange.batch_size is not None:
         return loaded
     stored_sizes, new_sizes = (
-        (config.run.workers, config.data.batch_size, config.train.grad_accum_steps) for config in (stored, run)
+        (one.run.workers, getattr(one.data, "batch_size", None), one.train.grad_accum_steps) for one in (stored, run)
     )
     workers, batch_size, accum_steps = stored_sizes
     samples = batch_size * accum_steps if batch_size else directory.read_environment().get("samples_per_step")
-    if stored_sizes == new_sizes or not samples:
+    if (stored_sizes, stored.loop) == (new_sizes, run.loop) or not samples:
         return loaded
     exchange = run.exchange.model_copy(update={"batch_size": round(workers * samples)})
     return dataclasses.replace(loaded, config=run.model_copy(update={"exchange": exchange}))

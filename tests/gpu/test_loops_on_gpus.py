@@ -46,6 +46,22 @@ def test_a_graph_that_was_captured_before_attach_sees_the_exchanged_weights(tmp_
         assert json.loads((run / f"records-{rank}").read_text())["weight"] == weights(run)["weight"].tolist()
 
 
+@pytest.mark.gpu(only="stand-in")
+@pytest.mark.parametrize(
+    ("method", "replicate", "means"),
+    [
+        ("persyn", 2, [0.5, 0.5, 2.5, 2.5]),
+        pytest.param("persyn", 1, [0, 1], marks=pytest.mark.nightly),
+        pytest.param("gosgd", 2, [0.5, 0.5, 2.5, 2.5], marks=pytest.mark.nightly),
+        pytest.param("fully_sync", 2, [1.5] * 4, marks=pytest.mark.nightly),
+    ],
+)
+def test_sync_batch_norm_stays_in_a_worker_unless_gradients_are_averaged(tmp_path, method, replicate, means):
+    settings = f"exchange.method={method}", f"train={{steps: 2, replicate: {replicate}}}", "run.workers_per_device=2"
+    run = train(tmp_path, "loop.name=support.worker_loops:grouped", "run.device=cuda", *settings)
+    assert [torch.load(run / f"seen-{rank}.pt")["mean"] for rank in range(len(means))] == pytest.approx(means)
+
+
 def graph_loop(**options):
     return f"loop={json.dumps({'name': 'script_loops:whole_step_graph', **options})}"
 

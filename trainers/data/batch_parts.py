@@ -12,6 +12,10 @@ _PREFETCH_MARGIN_DIVISOR = 8
 """Prefetch 1/8 extra on each side of a worker's slice of the global batch, because load balancing may resize it."""
 
 
+def batch_rows(batch: Batch, rows: slice) -> Batch:
+    return map_tensors(lambda tensor: tensor[rows], batch)
+
+
 class BatchSliceLoader:
     """Loads and prefetches the slice of each global batch that this worker processes.
 
@@ -19,6 +23,7 @@ class BatchSliceLoader:
         size: global batch size.
         read: loads one slice synchronously.
         read_ahead: loads a series of slices in background DataLoader workers; None if there are no such workers.
+        cut: returns some rows of a prefetched slice.
 
     Attributes:
         prefetch_missed: whether a slice of this step was not prefetched and had to be loaded synchronously.
@@ -29,7 +34,9 @@ class BatchSliceLoader:
         size: int,
         read: Callable[[BatchSliceKey], Batch],
         read_ahead: Callable[[Iterator[BatchSliceKey]], Iterator[Batch]] | None,
+        cut: Callable[[Batch, slice], Batch] = batch_rows,
     ) -> None:
+        self._cut = cut
         self._global_batch_size = size
         self._load_slice = read
         self._prefetch_slices = read_ahead
@@ -71,7 +78,7 @@ class BatchSliceLoader:
             self._used_range = range(self._used_range.start if self._used_range else start, stop)
         offset = self._prefetched_range.start
         if offset <= start and stop <= self._prefetched_range.stop:
-            return map_tensors(lambda tensor: tensor[start - offset : stop - offset], self._prefetched_batch)
+            return self._cut(self._prefetched_batch, slice(start - offset, stop - offset))
         self.prefetch_missed = self._prefetch_slices is not None
         return self._load_slice((self._step, start, stop))
 

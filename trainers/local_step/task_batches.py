@@ -12,6 +12,7 @@ from gosgd.regularizers import Regularizer
 from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets, map_tensors
+from gosgd.trainers.data.batch_parts import batch_rows
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.utils.errors import UserError
@@ -156,7 +157,7 @@ class TaskBatches(StepBatches):
 
     def select(self, part: Part) -> float | Tensor:
         if self.slice_loader is None:
-            batch = map_tensors(lambda tensor: tensor[part.samples], self._whole_batch)
+            batch = batch_rows(self._whole_batch, part.samples)
         else:
             with self.measure_wait():
                 batch = self.slice_loader.part(part.samples.start, part.samples.stop)

@@ -95,7 +95,7 @@ class LoopBatches(StepBatches):
         self.partitioning = "all samples"  # which a resumed job must keep
         self.loader = loader = as_loader("worker.batches", data, options)
         self._is_own_loader = data is loader
-        self.batch_size = given_batch_size(loader, options) * (shard.count if options.per_process else 1) * multiplier
+        self.batch_size = self._stream_batch_size(multiplier)
         if self.batch_size % shard.count:
             raise UserError(f"got batch_size {self.batch_size}, expected a multiple of train.replicate = {shard.count}")
         self.position: LoaderPosition | None = None
@@ -123,6 +123,10 @@ class LoopBatches(StepBatches):
         else:
             self._open_loader(order_spec)
         self._step_limit = max(_MANY_BATCHES, self.stream.state_dict()["steps_per_epoch"] or _MANY_BATCHES**2)
+
+    def _stream_batch_size(self, multiplier: int) -> int:
+        processes = self._shard.count if self.options.per_process else 1
+        return given_batch_size(self.loader, self.options) * processes * multiplier
 
     def _open_loader(self, spec: SamplerSpec) -> None:
         """Keep the loader's own order."""

@@ -11,6 +11,7 @@ from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync
 from gosgd.gossip.methods.balanced_sync.membership import StoppedError
 from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.trainers.worker.training_state import TrainingState
+from gosgd.utils.errors import UserError
 
 _MIN_BATCH_NORM_SAMPLES, _PREFERRED_BATCH_NORM_SAMPLES = 2, 4
 """Minimum micro-batch sizes with batch norm: one sample has no variance, and two or three give poor statistics."""
@@ -21,11 +22,13 @@ class MicroBatches(contextlib.AbstractContextManager[None]):
 
     Attributes:
         wrappers: they all-reduce only in the last micro-batch.
+        log_weight: how much a logged value counts. It is 1, except in micro-batches whose sizes vary.
     """
 
     def __init__(self, count: int, batches: Sequence[StepBatches]) -> None:
         self._count, self._batches = count, batches
         self.wrappers: Sequence[DistributedDataParallel] = ()
+        self.log_weight = 1
 
     def __iter__(self) -> Iterator[float | Tensor]:
         *earlier, last = self._batches[0].weigh(self._count) if self._batches else [1 / self._count] * self._count
@@ -55,6 +58,7 @@ class BalancedMicroBatches(MicroBatches):
     def __init__(self, exchange: BalancedSync, state: TrainingState, move_to: Callable[[int], None]) -> None:
         super().__init__(1, state.batches)
         self._exchange, self._state, self._move_to = exchange, state, move_to
+        self._last_iteration: int | None = None
         self._totals = [total for regularizer in state.regularizers for total in regularizer.collect_over_passes()]
         self._min_size = max([1, *(regularizer.smallest_batch for regularizer in state.regularizers)])
         if any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in state.bare_model.modules()):
@@ -64,14 +68,21 @@ class BalancedMicroBatches(MicroBatches):
 
     def __iter__(self) -> Iterator[float | Tensor]:
         exchange, batches, recorder = self._exchange, self._batches[0], self._exchange.job.clock.recorder
+        if self._state.iterations == self._last_iteration:
+            raise UserError(
+                "got worker.micro_batches() twice in a step, expected it once with balanced_sync, which sums one"
+                " gradient per step; use fully_sync"
+            )
+        self._last_iteration = self._state.iterations
         recorder.switch("exchange")
         for part in exchange.parts(self._load_global_batch, batches.batch_size, self._min_size, self._totals):
-            weight = batches.select(part)
-            if batches.slice_loader is not None and batches.slice_loader.prefetch_missed:
-                exchange.skip_measurement()  # a one-off loading delay must not mark this worker as slow
+            weight, self.log_weight = batches.select(part), part.samples.stop - part.samples.start
             with recorder.during("compute"):
                 yield weight
+            if batches.slice_loader is not None and batches.slice_loader.prefetch_missed:
+                exchange.skip_measurement()  # a one-off loading delay must not mark this worker as slow
         recorder.switch("compute")
+        self.log_weight = 1
         self._move_to(exchange.steps)
         for regularizer in self._state.regularizers:
             regularizer.end_passes()

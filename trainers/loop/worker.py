@@ -24,6 +24,8 @@ from gosgd.trainers.loop.attached import AttachedLoop
 from gosgd.trainers.loop.batch_checks import infer_per_process
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches, as_loader, given_batch_size
 from gosgd.trainers.loop.context import LoopContext
+from gosgd.trainers.loop.global_batches import GlobalBatches
+from gosgd.trainers.loop.state import as_scalar
 from gosgd.trainers.loop.user_loop import UserLoop
 from gosgd.trainers.loop.user_state import as_stateful
 from gosgd.trainers.orthogonal_setup import orthogonalize_if_set
@@ -126,18 +128,27 @@ class Worker:
             batch_size = given_batch_size(as_loader("worker.batches", dataset, given), given)
             given = given.model_copy(update={"per_process": infer_per_process(self._context, batch_size)})
         spec = SamplerSpec(job.rank, job.workers, run.seed, 0, run.train.sampling)
-        batches = LoopBatches(dataset, given, spec, len(created), self.device, self._shard, run.train.batch_multiplier)
+        batches: LoopBatches
+        if (traits := get_method_traits(run)).divides_batches:
+            batches = GlobalBatches(dataset, given, run, job.workers, self.device)
+        else:
+            multiplier = run.train.batch_multiplier
+            batches = LoopBatches(dataset, given, spec, len(created), self.device, self._shard, multiplier)
+        created.append(batches)
+        if not self._context.is_solo:
+            self._compare_with_peers(batches, len(created) - 1, traits.steps_together and not traits.rejoins)
+        return batches
+
+    def _compare_with_peers(self, batches: LoopBatches, index: int, needs_all: bool) -> None:
+        run, job, given = self._context.run, self._context.job, batches.options
         if batches.position is not None:
-            check_stream(job, batches.position, len(created), bool(given.per_process))
-        if run.train.epochs and not created and not job.elastic and (steps := batches.steps_per_epoch):
-            per_step, needs_all = given.batches_per_step, get_method_traits(run).steps_together
-            has_own_shard = isinstance(given.partition, OwnConfig)
+            check_stream(job, batches.position, index, bool(given.per_process))
+        if run.train.epochs and index == 0 and not job.elastic and (steps := batches.steps_per_epoch):
+            per_step, has_own_shard = given.batches_per_step, isinstance(given.partition, OwnConfig)
             lengths = gather_epoch_lengths(job, steps * per_step, batches.stream, has_own_shard, needs_all)
             batches.steps_per_epoch = round(fmean(lengths) / per_step)
         if (source := batches.shared_source()) is not None:
-            check_same_training_set(job, lambda: training_digest(source), len(created))
-        created.append(batches)
-        return batches
+            check_same_training_set(job, lambda: training_digest(source), index)
 
     def attach[Modules](
         self,
@@ -226,7 +237,9 @@ class Worker:
 
     def log(self, **values: Any) -> None:
         """Average numbers or scalar tensors until the next line of metrics, without waiting for the device."""
-        self._log("log", values, 1)
+        if (weight := self._attached("log").micro_batches.log_weight) != 1:
+            values = {name: weight * as_scalar("worker.log", name, value) for name, value in values.items()}
+        self._log("log", values, weight)
 
     def log_sums(self, sums: Mapping[str, Tensor | float], count: Tensor | float) -> None:
         """Like `log`, for sums over `count` samples or tokens. The line has the means over all of them."""

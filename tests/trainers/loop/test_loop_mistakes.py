@@ -89,7 +89,6 @@ def test_an_exception_of_the_loop_keeps_its_traceback(mistake, capfd):
         ("train.freeze=[a]", "set requires_grad"),
         ("train.shard=2", "use train.replicate"),
         ("run.eval_samples=5", "in the function `evaluate`"),
-        ("exchange.method=balanced_sync", "divide each batch"),
         ("loop=loops:gan", "write loop: {name: 'loops:gan'}"),
         ("loop=null", "data: got nothing"),
     ],

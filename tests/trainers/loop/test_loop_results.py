@@ -23,6 +23,7 @@ EXCHANGES = {row: {"method": name_of(row), **options} for row, options in OPTION
     "matrix": {"method": "matrix", "schedule": "ring", "rule": "gosgd:GradientTracking"},
     "modulo": {"method": "gosgd", "rho": "auto", "compress": "modulo"},
     "personalized": {"method": "persyn", "tau": 3, "local": ["4.*"]},
+    "balanced_sync": {"method": "balanced_sync"},
 }
 KINDS = {"gan": {"name": "loops:gan"}} | {
     kind: {"name": "loops:classifier", "kind": kind} for kind in ("sam", "accumulation", "scaler", "shade")
@@ -33,8 +34,8 @@ def exchange(row):
     return f"exchange={json.dumps(EXCHANGES[row])}"
 
 
-def test_every_method_but_balanced_sync_is_compared():
-    assert {options["method"] for options in EXCHANGES.values()} == {*gosgd.METHODS.names()} - {"balanced_sync"}
+def test_every_method_is_compared():
+    assert {options["method"] for options in EXCHANGES.values()} == {*gosgd.METHODS.names()}
 
 
 def assert_same_runs(*settings, loop=(), built_in=()):
