@@ -11,8 +11,8 @@ names:
   gosgd.PeerRule: after_step exchange init merge on_disconnect on_message
   gosgd.Run: class_names load_model metrics preprocess preprocessing summary
   gosgd.UpdateRule: exchange init merge
-  gosgd.Worker: attach batches device epoch every global_rank is_main log micro_batches no_sync run_dir seed step steps
-    steps_per_epoch total_steps world_size
+  gosgd.Worker: attach backward batches device epoch every global_rank group is_main log log_sums micro_batches no_sync
+    profile retry_out_of_memory run_dir seed step steps steps_per_epoch total_steps world_size
   gosgd.extras.integrations.lightning: GossipCallback
   gosgd.extras.integrations.transformers: GossipCallback
   gosgd.gossip.communication.membership.job_view: JobView
