@@ -17,7 +17,7 @@ from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.sharded_replicas import Shard, create_subgroups
+from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard, create_replica_group, create_subgroups
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
@@ -38,7 +38,7 @@ _log = logging.getLogger("gosgd")
 _MASKS_ALL_LAYOUTS_SINCE = 13
 """The first version of the run directory whose regularizers leave out the padding of convolutions."""
 _FOLLOWER_TIMEOUT = timedelta(days=20)
-"""Followers wait on the CPU for an evaluation, which has no time limit. They die with their leader."""
+"""Followers wait on the CPU for a loop's `evaluate`, which has no time limit. They die with their leader."""
 
 
 class WorkerAssembly:
@@ -124,7 +124,10 @@ class WorkerAssembly:
 def build_replication(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
     """Create the worker's DDP process group. Its first process also sets up weight averaging with other workers."""
     job = _join_default_group(run, job, device)
-    group = _create_groups(run.train.replicate, _FOLLOWER_TIMEOUT)  # the default group is left to the loop
+    if run.loop is None:
+        group = create_replica_group(run.train.replicate, INTRA_WORKER_TIMEOUT)
+    else:  # the default group is left to the loop's own collectives
+        group = _create_groups(run.train.replicate, _FOLLOWER_TIMEOUT)
     exchange_class = METHODS.get(run.exchange.method)
     return Replication(exchange_class, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
 

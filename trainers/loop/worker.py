@@ -19,6 +19,7 @@ from gosgd.trainers.config import get_method_traits
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.data.training_digest import training_digest
+from gosgd.trainers.local_step.task_batches import TaskBatches
 from gosgd.trainers.local_step.trainer_state import ReplicatedTrainerState, TrainerState
 from gosgd.trainers.loop.attached import AttachedLoop
 from gosgd.trainers.loop.batch_checks import infer_per_process
@@ -31,7 +32,6 @@ from gosgd.trainers.loop.user_state import as_stateful
 from gosgd.trainers.orthogonal_setup import orthogonalize_if_set
 from gosgd.trainers.shared_batches import check_same_training_set, check_stream, gather_epoch_lengths
 from gosgd.trainers.worker.evaluator import Evaluator
-from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.utils.errors import UserError
 
 
@@ -120,7 +120,7 @@ class Worker:
         if self._loop is not None and self._loop.has_started:
             raise UserError("got worker.batches() after worker.steps(), expected it before; the iterator never ends")
         run, job, created = self._context.run, self._context.job, self._context.batches
-        if isinstance(dataset, StepBatches):  # the built-in trainer's `data` section has applied its options
+        if isinstance(dataset, TaskBatches):  # the built-in trainer's `data` section has applied its options
             created.append(dataset)
             return dataset
         given = BatchOptions.of(**{"batches_per_step": run.train.grad_accum_steps} | options)
