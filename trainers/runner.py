@@ -14,12 +14,12 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import trainer
 from gosgd.trainers.config import LoopConfig, RunConfig
 from gosgd.trainers.local_step.device_and_threads import choose_device
-from gosgd.trainers.local_step.worker_components import build_components
 from gosgd.trainers.loop.attached import AttachedLoop, LoopStopped
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.worker import Worker
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.torch_settings.rng_state import seed_all
+from gosgd.trainers.worker_components import build_components
 from gosgd.utils.errors import ConfigError, UserError
 
 _log = logging.getLogger("gosgd")

@@ -44,8 +44,8 @@ def run(args: Namespace) -> int:
     from gosgd.gossip.methods.custom_code import custom_class
     from gosgd.gossip.methods.matrix.options import MatrixConfig
     from gosgd.trainers.evaluation.completed_run import load_config
-    from gosgd.trainers.evaluation.training_replay import replay
     from gosgd.trainers.run_files.run_directory import RunDirectory
+    from gosgd.trainers.training_replay import replay
 
     add_working_directory_to_path()
     path = args.run_dir

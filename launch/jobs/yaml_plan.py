@@ -78,7 +78,6 @@ from gosgd.trainers.evaluation.monitor import (
     selection_criterion,
     selection_on_test_data,
 )
-from gosgd.trainers.evaluation.score_on_test_set import add_test_score
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.components import (
     check_forward_pass,
@@ -95,6 +94,7 @@ from gosgd.trainers.optim.learning_rate_schedule import check_warmup
 from gosgd.trainers.run_data import load_run_data
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.score_on_test_set import add_test_score
 from gosgd.trainers.simulation import check_one_host, check_simulation, sized_options
 from gosgd.trainers.solo import SoloTrainer
 from gosgd.trainers.torch_settings.precision import Precision

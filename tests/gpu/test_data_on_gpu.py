@@ -14,7 +14,7 @@ from gosgd.trainers.data import build
 from gosgd.trainers.data.base import CustomData, ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
-from gosgd.trainers.local_step.data_wait import DataWaitTimer
+from gosgd.trainers.worker.data_wait import DataWaitTimer
 
 pytestmark = pytest.mark.gpu
 

@@ -13,8 +13,8 @@ from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets, map_tensors
 from gosgd.trainers.data.batch_parts import batch_rows
+from gosgd.trainers.data.step_batches import StepBatches
 from gosgd.trainers.tasks import Task
-from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.utils.errors import UserError
 
 _MAX_SKIPPED_BATCHES = 1000

@@ -12,12 +12,12 @@ from torch.optim import Optimizer
 from gosgd.configs.component_registry import Custom
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.data.step_batches import StepBatches
 from gosgd.trainers.local_step.regularizer_setup import preserve_exchanged_tensors
 from gosgd.trainers.local_step.task_batches import TaskBatches
 from gosgd.trainers.optim import optimizers
 from gosgd.trainers.optim.unfrozen_layers import UnfrozenLayers
 from gosgd.trainers.worker.replicated_state import ReplicatedState
-from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.trainers.worker.training_state import TrainingState
 
 _log = logging.getLogger("gosgd")

@@ -10,12 +10,12 @@ from torch.nn.parallel import DistributedDataParallel
 from gosgd.gossip import BalancedSync, Exchange
 from gosgd.gossip.communication.recorder import Recorder
 from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits
-from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.micro_batches import BalancedMicroBatches, MicroBatches
 from gosgd.trainers.loop.sync_batch_norm import keep_batch_norm_in_worker
 from gosgd.trainers.shared_batches import pool_batches
 from gosgd.trainers.torch_settings.rng_state import seed_process
+from gosgd.trainers.worker.data_wait import DataWaitTimer
 from gosgd.trainers.worker.evaluator import Evaluator
 from gosgd.trainers.worker.replicated_state import ReplicatedState
 from gosgd.trainers.worker.services import WorkerServices
@@ -83,7 +83,7 @@ class AttachedLoop:
         state.epoch_steps = None if context.run.train.epochs is None else context.progress.steps_per_epoch
         if get_method_traits(context.run).divides_batches:
             state.balanced = cast(BalancedSync, self.exchange)
-            self.micro_batches = BalancedMicroBatches(state.balanced, state, self._move_to)
+            self.micro_batches = BalancedMicroBatches(state.balanced, state, context.batches, self._move_to)
             for scaler in (one for one in state.shared_objects() if isinstance(one, torch.amp.GradScaler)):
                 scaler.scale(torch.zeros((), device=context.device))  # a worker without samples never initializes it
             state.balanced.share(*state.shared_objects(), *state.regularizers)

@@ -43,8 +43,8 @@ from gosgd.trainers.data.sampling.sample_order import (
 from gosgd.trainers.data.sampling.samples import DatasetSource
 from gosgd.trainers.data.sampling.stratified_split import balanced_subset
 from gosgd.trainers.data.shards import fill_batch
+from gosgd.trainers.data.step_batches import StepBatches
 from gosgd.trainers.torch_settings.rng_state import preserve_rng_state
-from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")

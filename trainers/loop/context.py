@@ -13,9 +13,9 @@ import torch.distributed as dist
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.data.step_batches import StepBatches
 from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.worker.step_batches import StepBatches
 from gosgd.trainers.worker_assembly import create_worker_group
 
 

@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync
 from gosgd.gossip.methods.balanced_sync.membership import StoppedError
-from gosgd.trainers.worker.step_batches import StepBatches
+from gosgd.trainers.data.step_batches import StepBatches
 from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.errors import UserError
 
@@ -55,8 +55,14 @@ class BalancedMicroBatches(MicroBatches):
         move_to: called with the exchange's step, which jumps if this worker rejoins its peers in the middle of a step.
     """
 
-    def __init__(self, exchange: BalancedSync, state: TrainingState, move_to: Callable[[int], None]) -> None:
-        super().__init__(1, state.batches)
+    def __init__(
+        self,
+        exchange: BalancedSync,
+        state: TrainingState,
+        batches: Sequence[StepBatches],
+        move_to: Callable[[int], None],
+    ) -> None:
+        super().__init__(1, batches)
         self._exchange, self._state, self._move_to = exchange, state, move_to
         self._last_iteration: int | None = None
         self._totals = [total for regularizer in state.regularizers for total in regularizer.collect_over_passes()]

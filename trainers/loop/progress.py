@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from numbers import Integral
 
 from gosgd.trainers.config import Train
-from gosgd.trainers.worker.step_batches import StepBatches
+from gosgd.trainers.data.step_batches import StepBatches
 from gosgd.utils.errors import UserError
 
 

@@ -15,10 +15,10 @@ from typing import TypedDict
 from gosgd.gossip.communication.membership.member import State, StopReason, WorkerId
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.batch_pool import BatchPool, PoolRecord
 from gosgd.trainers.run_files.events import record_event
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.worker.training_state import BatchStream
 
 _LEDGER = struct.Struct("=qq")
 """A process's counted steps that would survive its failure, and the job's rolled-back steps when it began."""
@@ -51,7 +51,9 @@ class Backlog:
         repeats: False if each worker takes a fixed number of steps, so that no other can make up for them.
     """
 
-    def __init__(self, exchange: Exchange, directory: RunDirectory, streams: Sequence[Batches], repeats: bool) -> None:
+    def __init__(
+        self, exchange: Exchange, directory: RunDirectory, streams: Sequence[BatchStream], repeats: bool
+    ) -> None:
         self._exchange, self._directory, self._streams = exchange, directory, streams
         self._shard = exchange.job.shard or Shard()
         self._is_on = exchange.traits.rejoins and not exchange.traits.steps_together
@@ -61,7 +63,7 @@ class Backlog:
         self._has_looked_for_failures = False
 
     @property
-    def _pools(self) -> dict[BatchPool, Batches]:
+    def _pools(self) -> dict[BatchPool, BatchStream]:
         """The other processes of a sharded worker only read the pools."""
         return {stream.pool: stream for stream in self._streams if stream.pool is not None and self._shard.index == 0}
 

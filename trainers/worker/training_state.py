@@ -8,7 +8,7 @@ import operator
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -21,11 +21,10 @@ from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.orthogonal_updates import orthogonal_share
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
-from gosgd.trainers.data.base import Batches
-from gosgd.trainers.local_step.data_wait import DataWaitTimer
+from gosgd.trainers.data.sampling.batch_pool import BatchPool
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states
-from gosgd.trainers.worker.step_batches import StepBatches
+from gosgd.trainers.worker.data_wait import DataWaitTimer
 from gosgd.utils.module_names import rename_for
 
 _log = logging.getLogger("gosgd")
@@ -37,6 +36,35 @@ def preserve_state(modules: Sequence[nn.Module]) -> Iterator[None]:
     backup = copy.deepcopy(combined.state_dict())
     yield
     combined.load_state_dict(backup)
+
+
+class BatchStream(Protocol):
+    """What the worker needs to know of the order of the training data."""
+
+    batch_size: int
+
+    @property
+    def pool(self) -> BatchPool | None: ...
+
+    @property
+    def batches_per_step(self) -> int: ...
+
+    @property
+    def steps_per_epoch(self) -> int: ...
+
+    def begin_step(self) -> None: ...
+
+    def join(self, step: int) -> None: ...
+
+
+class _StepBatches(Protocol):
+    samples: int
+    batches_per_step: int
+
+    @property
+    def stream(self) -> BatchStream: ...
+
+    def close(self) -> None: ...
 
 
 def _add_up(parts: Iterable[Mapping[str, Sequence[float]]]) -> dict[str, tuple[float, float]]:
@@ -77,7 +105,7 @@ class TrainingState(ABC):
         model: nn.Module,
         regularizers: list[Regularizer],
         optimizers: Sequence[Optimizer],
-        batches: Sequence[StepBatches],
+        batches: Sequence[_StepBatches],
         device: torch.device,
     ) -> None:
         self.bare_model, self.regularizers, self.optimizers, self.batches = model, regularizers, optimizers, batches
@@ -149,7 +177,7 @@ class TrainingState(ABC):
     # ---- data
 
     @property
-    def streams(self) -> list[Batches]:
+    def streams(self) -> list[BatchStream]:
         return [batches.stream for batches in self.batches]
 
     def seek(self, global_step: int) -> None:

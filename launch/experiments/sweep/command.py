@@ -21,7 +21,7 @@ from gosgd.launch.experiments.sweep.tuning import apply_best_candidates, tuning_
 from gosgd.launch.output import table
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.data.summary_line import name_list, pluralize
-from gosgd.trainers.evaluation.score_on_test_set import add_test_score
+from gosgd.trainers.score_on_test_set import add_test_score
 from gosgd.utils.errors import UserError
 
 CheckFn = Callable[[Sequence[SweepEntry]], list[CheckedRun]]

@@ -4,7 +4,7 @@ import pytest
 from support.commands import main
 from support.run_files import lines
 
-from gosgd.trainers.local_step.data_wait import DataWaitStats
+from gosgd.trainers.worker.data_wait import DataWaitStats
 
 SLOW_DISK = """
 import time

@@ -1,4 +1,4 @@
-"""What the worker needs from an iterator over training batches."""
+"""The interface of the iterators that `worker.batches` returns."""
 
 import contextlib
 from abc import abstractmethod
