@@ -1,1 +1,1 @@
-"""Evaluation, prediction and text generation with trained models, and replay of recorded runs."""
+"""Evaluation, prediction and text generation with trained models."""

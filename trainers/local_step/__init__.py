@@ -1,1 +1,1 @@
-"""One worker's training step, and the setup of its device, model and regularizers."""
+"""What a worker's step needs: its device, and the built-in trainer's model, regularizers, batches and state."""

@@ -1,1 +1,1 @@
-"""Runs a user's training loop (`loop:`) with the worker's services. Start at `worker.py`."""
+"""The `Worker` that connects a training loop to the worker's services. Start at `worker.py`."""
