@@ -73,11 +73,11 @@ def grouped(worker):
         torch.save(seen | {"copy": copy.deepcopy(norm).weight.shape}, worker.run_dir / f"seen-{worker.global_rank}.pt")
 
 
-def overshooting(worker, held_out="test", evaluates_state=False):
+def overshooting(worker, lr=0.05, held_out="test", evaluates_state=False):
     """The weight goes from 0 towards 1. It is best at 0.5 on validation data, and at 0.9 on test data."""
     model, optimum, offset = nn.Linear(1, 1, bias=False), {"validation": 0.5, "test": 0.9}[held_out], [0.0]
     nn.init.zeros_(model.weight)
-    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    optimizer = torch.optim.SGD(model.parameters(), lr)
     (worker.run_dir / "split").write_text(held_out)
     worker.attach(model, optimizer, evaluate=lambda model: {"loss": (model.weight + offset[0] - optimum).square()})
     for _ in worker.steps():

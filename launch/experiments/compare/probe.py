@@ -86,7 +86,7 @@ class _Prober:
                 " it names"
             )
         else:
-            study.split = {f"{'loop' if run.loop else 'data'}.held_out": "validation", "run.eval_test": not run.loop}
+            study.split = {f"{'loop' if run.loop else 'data'}.held_out": "validation", "run.eval_test": True}
         steps = min(_STEPS, run.train.steps or _STEPS)
         if run.loop is not None:  # shorter than the job, so that a schedule of a fixed length shows
             steps = max(1, min(_LOOP_STEPS, steps // 2))

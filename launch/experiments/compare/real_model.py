@@ -24,8 +24,6 @@ from torch.utils._pytree import tree_leaves
 from gosgd.configs.loader import LoadedConfig, dump
 from gosgd.configs.secret_store import write_config
 from gosgd.configs.user_components import import_object
-from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.options import count_shapes
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.experiments.explain.planned_model import PlannedModel, plan_model
@@ -38,10 +36,10 @@ from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.optimizers import untrained_modules
 from gosgd.trainers.loop.worker import Worker
-from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_object
+from gosgd.trainers.run_files.run_directory import read_json_object
+from gosgd.trainers.solo import solo_context
 from gosgd.utils.errors import UserError, one_line
 from gosgd.utils.safeguard import describe_error
 from gosgd.utils.secret_options import mask_remembered
@@ -130,12 +128,7 @@ class _WorkerUntilAttach(Worker):
 
 def _build_loop(run: RunConfig, folder: Path) -> RealModel:
     assert run.loop is not None
-    # Workers would wait for each other to agree on the length of an epoch.
-    in_steps = run.train.model_copy(update={"steps": run.train.steps or 1_000_000, "epochs": None})
-    workers = run.run.workers  # the others do not exist, so nobody reads what this one publishes in the folder
-    job = Job(0, workers, 0, ShmDirectory(folder, workers, workers), supervised=False)
-    arguments = RunDirectory(folder), job, torch.device("cpu"), False, sys.exit
-    context = LoopContext(run.model_copy(update={"train": in_steps}), *arguments)  # type: ignore[arg-type]
+    context = solo_context(run, folder, torch.device("cpu"))
     try:
         import_object(run.loop.path)(_WorkerUntilAttach(context), **run.loop.options())
     except _Attached as attached:

@@ -125,8 +125,8 @@ def _on_validation_data(combination: Combination, is_ranked: bool) -> Combinatio
                 defaults["loop.held_out"] = "validation"
     elif is_ranked and "held_out" not in run.data.model_fields_set:
         defaults[_SPLIT_KEY] = "validation"
-        if run.run.eval_test is None:
-            defaults["run.eval_test"] = True
+    if is_ranked and defaults and run.run.eval_test is None:
+        defaults["run.eval_test"] = True
     return replace(combination, defaults=defaults)
 
 
@@ -282,14 +282,14 @@ class _SweepFile:
             loaded = validate(self._path, self._text, document, RunConfig)
             run = loaded.config
             implied_overrides = self._overrides_for_target(run, is_trial)
+            split_key = _SPLIT_KEY if run.loop is None else "loop.held_out"
             if run.loop is not None and self.has_tuning:
                 check_tuning_of_loop(run.loop.path, run)
-                implied_overrides["loop.held_out"] = "test" if uses_test_split else "validation"
-                implied_overrides |= {"run.eval_test": "false"} if is_trial and run.run.eval_test else {}
-            elif is_trial:
-                implied_overrides |= {_SPLIT_KEY: "validation", "run.eval_test": "false"}
+                implied_overrides[split_key] = "validation"
+            if is_trial:
+                implied_overrides |= {split_key: "validation", "run.eval_test": "false"}
             elif uses_test_split:  # a best model is selected on validation data, and tested afterwards
-                implied_overrides[_SPLIT_KEY] = "test" if run.train.monitor is None else "validation"
+                implied_overrides[split_key] = "test" if run.train.monitor is None else "validation"
             for key, value in implied_overrides.items():
                 _apply_override(document, key, value, str(self._path))
                 loaded = validate(self._path, self._text, document, RunConfig)

@@ -91,3 +91,16 @@ def test_there_is_no_test_score_if_evaluate_needs_more_than_the_saved_model(caps
     train("run", "run.workers=1", *SELECTING, "loop.evaluates_state=true")
     assert "test_metrics" not in summary("run")
     assert "has no test score: got the validation loss" in capsys.readouterr().err
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("study", ["sweep", "tune"])
+def test_a_sweep_scores_its_selected_models_on_test_data_but_not_its_trials(study):
+    Path("study.yaml").write_text(f"base: loop.yaml\n{study}: {{loop.lr: [0.01, 0.05]}}\n")
+    Path("matplotlib.py").write_text("raise ImportError")  # plots would take longer than the sweep
+    selection = SELECTING if study == "tune" else SELECTING[:1]
+    assert main(["sweep", "study.yaml", "run.workers=1", *selection]) == 0
+    runs = [gosgd.open_run(file.parent) for file in Path().rglob("config.resolved.yaml")]
+    assert {run.config["loop"]["held_out"] for run in runs} == {"validation"}
+    tested = sorted("test_metrics" in run.summary for run in runs)
+    assert tested == ([False, False, True] if study == "tune" else [True, True])
