@@ -107,7 +107,8 @@ def _batch_shares(dry_run: DryRun, options: BalancedSyncConfig) -> np.ndarray:
     if options.split != "auto":
         return np.array(options.split) if isinstance(options.split, list) else np.ones(dry_run.workers)
     run = dry_run.run
-    samples = options.batch_size or dry_run.workers * (run.data.batch_size or 0) * run.train.grad_accum_steps
+    batch_size = getattr(run.data, "batch_size", None) or 0  # a loop has no `data`
+    samples = options.batch_size or dry_run.workers * batch_size * run.train.grad_accum_steps
     return np.array(divide(samples, tuple(dry_run.mean_step_s.tolist())) if samples else 1 / dry_run.mean_step_s)
 
 
