@@ -80,7 +80,7 @@ class Grid(NamedTuple):
                         f"--tune: got {key}={','.join(texts)}, expected several positive numbers before ..."
                     )
         if values and job.config.loop is not None:
-            check_tuning_of_loop(job.config.loop.path, job.config)
+            check_tuning_of_loop(job.config.loop.path)
         return cls(values, open_keys)
 
 

@@ -284,7 +284,7 @@ class _SweepFile:
             implied_overrides = self._overrides_for_target(run, is_trial)
             split_key = _SPLIT_KEY if run.loop is None else "loop.held_out"
             if run.loop is not None and self.has_tuning:
-                check_tuning_of_loop(run.loop.path, run)
+                check_tuning_of_loop(run.loop.path)
                 implied_overrides[split_key] = "validation"
             if is_trial:
                 implied_overrides |= {split_key: "validation", "run.eval_test": "false"}
@@ -360,16 +360,11 @@ def takes_held_out(path: str) -> bool:
     return "held_out" in signature(import_callable("loop", path)).parameters
 
 
-def check_tuning_of_loop(path: str, run: RunConfig) -> None:
+def check_tuning_of_loop(path: str) -> None:
     if not takes_held_out(path):
         raise UserError(
             f"tune: got {path} without the argument held_out, expected one, so that settings are not selected on the"
             ' test set; evaluate on the split that it names ("validation" or "test"), or use `sweep`'
-        )
-    if run.train.monitor is not None:
-        raise UserError(
-            "tune: got train.monitor with `loop`, expected only one of them, because the best model cannot be tested"
-            " outside the loop; remove train.monitor"
         )
 
 
