@@ -37,6 +37,7 @@ _FEWEST_POOLED_GPUS = 8
 _ROUNDING = 0.01
 """Two runs are equal if their weights are this much closer to each other than to those of half the batch size."""
 _NO_TEST_SCORE = {"run.eval_test": False}
+_UNSTRETCHED = {"train.schedule_steps": None, "train.epoch_steps": None}
 
 
 class JobProbe(NamedTuple):
@@ -92,6 +93,9 @@ class _Prober:
             steps = max(1, min(_LOOP_STEPS, steps // 2))
         self._short = duration_settings(run, steps) | {"train.epochs": None, "exchange": {"method": "none"}}
         self._short |= {"run.eval_every": _STEPS, "run.eval_at_start": True, "run.loggers": []}
+        if run.loop is not None and (epochs := run.train.epochs or real.job.config.train.epochs):
+            # A loop may divide by its number of epochs. Their real length is not known before the first trial.
+            self._short |= {"train.schedule_steps": math.ceil(epochs * _LOOP_STEPS), "train.epoch_steps": _LOOP_STEPS}
 
     def run(self) -> JobProbe:
         run, layout = self._run, _merged_layout(self._run)
@@ -215,15 +219,18 @@ class _Prober:
                 stretch["train.schedule_steps"] = real.steps or max(1, round((real.epochs or 0) * epoch_steps))
         alone = self._solo | _NO_TEST_SCORE | {"run.eval_at_start": False, "run.eval_every": 0, "train.monitor": None}
         whole = alone | {"train.steps": steps, "run.log_every": math.ceil(steps / _CURVE_POINTS)}
-        if not (runs := self._train("whole schedule", whole | stretch).runs):
+        if not (runs := self._train("whole schedule", whole | _UNSTRETCHED | stretch).runs):
             return stretch if epoch_steps else {}, None
         rates = RateCurve.of(runs[0])
-        if not RateCurve.of(main.runs[0]).follows(rates):
+
+        def follows(name: str, settings: Settings) -> bool:
+            short = self._train(name, self._solo | _NO_TEST_SCORE | settings).runs
+            return bool(short) and RateCurve.of(short[0]).follows(rates)
+
+        # Other things than the learning rate may depend on the epoch, so such a loop is stretched if that works.
+        if epoch_steps and follows("stretched schedule", stretch):
             return stretch, rates
-        if epoch_steps:  # other things than the learning rate may depend on the epoch
-            runs = self._train("stretched schedule", alone | stretch).runs
-            return stretch if runs and RateCurve.of(runs[0]).follows(rates) else {}, rates
-        return {}, rates
+        return {} if follows("scaled schedule", _UNSTRETCHED) else stretch, rates
 
     def _batch_key_of_loop(self, main: Outcome, solo: Outcome, has_batch_norm: bool) -> str | None:
         """Return the key with which one process has been seen to compute the updates of two, if there is one."""

@@ -60,6 +60,7 @@ def with_warmup(worker, counts="epochs", ema=False, accumulates=False):
     optimizer = torch.optim.SGD(model.parameters(), 0.3)
     factor = lambda period: [0.01, 1, 0.5, 0.1, 0][period]
     if counts == "epochs":
+        assert worker.total_steps // worker.steps_per_epoch == 4, "no trial may have a shorter schedule"
         schedule = {"epoch_schedulers": [torch.optim.lr_scheduler.LambdaLR(optimizer, factor)]}
     else:
         in_steps = lambda step: factor(4 * step // worker.total_steps)
