@@ -12,6 +12,7 @@ from support.launching import environment
 from support.optional_software import need_program, need_several_hosts
 
 from benchmarks.common.network_namespaces import network
+from gosgd.launch.calibration.cluster_file import ClusterFile
 from gosgd.launch.cli.main import main
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -258,3 +259,14 @@ def test_an_array_task_saves_at_the_start_of_the_grace_time_and_resumes(slurm, j
     assert main(["sweep", *JOB, "--out", "out", "--slurm"]) == 0
     (configuration,) = job.glob("out/jobs/*.yaml")
     preempt_and_finish(slurm, job, "out/slurm.sh", job / "out" / configuration.stem)
+
+
+@pytest.mark.nightly
+def test_a_calibration_on_two_nodes_writes_its_file(slurm, job):
+    layout = "--nodes", "2", "--workers-per-node", "1"
+    assert main(["launch", "slurm", "own.yaml", "train.steps=12", "--calibrate", "cluster.yaml", *layout]) == 0
+    slurm("sbatch", "calibrate-own/slurm.sh")
+    wait_until(lambda: not slurm("squeue", "--noheader"))
+    assert (job / "cluster.yaml").exists(), [log.read_text() for log in job.glob("calibrate-own/logs/*")]
+    assert sorted(ClusterFile.read(job / "cluster.yaml").nodes) == ["machine0", "machine1"]
+    assert not (job / "runs").exists()
