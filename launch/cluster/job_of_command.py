@@ -15,6 +15,8 @@ from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.yaml_job import YamlJob, load_yaml_job
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.load_config import read_run_config
+from gosgd.launch.jobs.resources import cpus_with_loaders
+from gosgd.trainers.data.base import CustomData
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.sampling.loader_process import default_loader_workers
 from gosgd.utils.errors import UserError
@@ -36,7 +38,9 @@ def job_from_args(given: Namespace) -> NodeJob:
 
 
 def _with_cpus(job: NodeJob, cpus: int | None, cpus_flag: str) -> NodeJob:
-    """Set the job's CPUs per node. The default is enough to decode image files for all of the node's GPUs."""
+    """Set the job's CPUs per node. The default is enough for the `DataLoader` workers of all of its processes."""
+    if not cpus and isinstance(job, YamlJob) and (job.run.loop or isinstance(job.run.data, CustomData)):
+        return _with_cpus_for_own_loaders(job, cpus_flag)
     data_config = job.run.data if isinstance(job, YamlJob) and job.gpus else None
     if (
         cpus
@@ -53,6 +57,24 @@ def _with_cpus(job: NodeJob, cpus: int | None, cpus_flag: str) -> NodeJob:
         f" faster, or set {cpus_flag} if the nodes have fewer CPUs"
     )
     return replace(job, cpus=cpus)
+
+
+def _with_cpus_for_own_loaders(job: YamlJob, cpus_flag: str) -> YamlJob:
+    """Count the `DataLoader` workers that the user's code starts, which the configuration does not tell."""
+    loader_workers, error = job.count_loader_workers()
+    gpus = job.processes_per_node if job.gpus else 0
+    cpus = max(job.cpus, cpus_with_loaders(job.run, job.workers_per_node, gpus, loader_workers))
+    if loader_workers:
+        print_message(
+            f"the job requests {cpus} CPUs per node, for {loader_workers} DataLoader workers per process; set"
+            f" {cpus_flag} if the nodes have fewer CPUs"
+        )
+    elif error:
+        print_message(
+            f"the job requests {cpus} CPUs per node, a guess because its DataLoader workers cannot be counted on this"
+            f" machine ({error}); set the number with {cpus_flag}"
+        )
+    return job if cpus == job.cpus else replace(job, cpus=cpus)  # a copy would have to load the data again
 
 
 def _require_layout(args: Namespace) -> None:

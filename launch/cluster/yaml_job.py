@@ -10,6 +10,7 @@ from gosgd.gossip.methods.custom_code import custom_class
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.cluster.node_job import NodeJob, check_positive_count
 from gosgd.launch.errors import print_message
+from gosgd.launch.experiments.compare.real_model import count_loader_workers
 from gosgd.launch.jobs.cluster_prediction import traffic_warning
 from gosgd.launch.jobs.load_config import exchange_options, read_run_config, resolve_run_dir
 from gosgd.launch.jobs.resources import required_cpus, required_memory
@@ -39,6 +40,17 @@ class YamlJob(NodeJob):
     def components(self) -> Components:
         """The data and the model, built on this machine. Raises `UserError` if they cannot be built."""
         return build_components(self.loaded, self.gpus)
+
+    def count_loader_workers(self) -> tuple[int, str]:
+        """Return the `DataLoader` workers of each process, and the error that may have hidden some."""
+        if self.run.loop is not None:
+            return count_loader_workers(self.run)
+        if (configured := self.run.data.loader_workers) is not None:
+            return configured, ""
+        try:
+            return self.components.data.loader_workers, ""
+        except Exception as error:  # the user's code may need files or GPUs that only the nodes have
+            return 0, one_line(str(error))
 
     def memory(self, option: str) -> int:
         """Estimate the RAM per node in bytes by building the model and dataset. Use a fixed default if that fails."""

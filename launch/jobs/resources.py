@@ -39,6 +39,11 @@ class Resources(NamedTuple):
 def required_cpus(run: RunConfig, workers: int, gpus: int, data: Data | None = None) -> int:
     """Return the number of CPUs to request for a host with this many workers and GPUs."""
     loader_cpus = _DECODING_CPUS if _uses_auto_loader_workers(run, data) else _configured_loader_workers(run, data)
+    return cpus_with_loaders(run, workers, gpus, loader_cpus)
+
+
+def cpus_with_loaders(run: RunConfig, workers: int, gpus: int, loader_cpus: int) -> int:
+    """Return `required_cpus` if the `DataLoader` workers of each process need `loader_cpus`."""
     worker_cpus = workers * run.train.processes * (run.train.threads + loader_cpus)
     return max(worker_cpus + gpus, CPUS_PER_GPU * gpus)  # one extra CPU per GPU for the driver
 

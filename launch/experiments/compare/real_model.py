@@ -1,10 +1,11 @@
 """Finds the tensor shapes of the real job's model, without memory for its weights.
 
-A process of its own builds the model, because a loop may do anything before `worker.attach`. Its arguments are the
+A process of its own builds the model, because a loop may do anything before its first step. Its arguments are the
 job's file and the file for the answer.
 """
 
 import contextlib
+import gc
 import json
 import math
 import os
@@ -20,6 +21,7 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
+from torch.utils.data import DataLoader
 
 from gosgd.configs.loader import LoadedConfig, dump
 from gosgd.configs.secret_store import write_config
@@ -36,6 +38,7 @@ from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.optimizers import untrained_modules
 from gosgd.trainers.loop.worker import Worker
 from gosgd.trainers.run_files.run_directory import read_json_object
@@ -53,6 +56,7 @@ class RealModel(NamedTuple):
     untrained: list[list[int]]
     dtype: str
     steps: int | None
+    loader_workers: int = 0  # of each process of a loop
 
     def weights(self) -> FlatParameters:
         return placeholder_weights(self.trained, self.buffers, self.untrained, getattr(torch, self.dtype))
@@ -80,8 +84,22 @@ def plan_loop(job: RunConfig) -> PlannedModel:
             return PlannedModel(error=f"the loop's model cannot be built on the meta device: {error}")
 
 
+def count_loader_workers(job: RunConfig) -> tuple[int, str]:
+    """Return the `DataLoader` workers of each process of a loop, and the error at which the search has ended early."""
+    with ForkServer() as fork_server:
+        answer = _ask_process(job, fork_server)
+    return answer.get("loader_workers", 0), answer.get("error", "")
+
+
 def build_real_model(job: RunConfig, fork_server: ForkServer) -> RealModel:
     """Return the shapes of a job's model. Raises `UserError` with the reason if it cannot be built."""
+    answer = _ask_process(job, fork_server)
+    if "error" in answer:
+        raise UserError(answer["error"])
+    return RealModel(**answer)
+
+
+def _ask_process(job: RunConfig, fork_server: ForkServer) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         job_file, answer_file, log = (Path(folder, name) for name in ("job.yaml", "answer.json", "log"))
         write_config(job_file, dump(job, concealed=True))
@@ -93,9 +111,7 @@ def build_real_model(job: RunConfig, fork_server: ForkServer) -> RealModel:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)  # also the DataLoader workers that a loop has started
         answer = read_json_object(answer_file)
-    if "trained" not in answer:
-        raise UserError(answer.get("error") or f"its process {describe_exit(os.waitstatus_to_exitcode(status))}")
-    return RealModel(**answer)
+    return answer or {"error": f"its process {describe_exit(os.waitstatus_to_exitcode(status))}"}
 
 
 class _StayOnMetaDevice(TorchFunctionMode):
@@ -117,27 +133,51 @@ def _move_to_meta_device(module: nn.Module, name: str, parameter: nn.Parameter |
     return nn.Parameter(torch.empty_like(parameter, device="meta"), parameter.requires_grad)
 
 
-class _Attached(BaseException):
-    """Leaves the user's function with its modules and its optimizers."""
+class _FirstStep(BaseException):
+    """Leaves the user's function."""
 
 
-class _WorkerUntilAttach(Worker):
-    def attach(self, model: Any, optimizer: Any, **kwargs: Any) -> NoReturn:
-        raise _Attached(tree_leaves(model), tree_leaves(optimizer))
+class _WorkerWithoutSteps(Worker):
+    attached: tuple[list[nn.Module], list[Any]] | None = None  # the modules and the optimizers
+
+    def attach(self, model: Any, optimizer: Any, **kwargs: Any) -> Any:
+        self.attached = tree_leaves(model), tree_leaves(optimizer)
+        return model
+
+    def steps(self) -> NoReturn:
+        if self.attached is None:
+            raise UserError("got worker.steps() first, expected worker.attach before it")
+        raise _FirstStep
+
+
+def _live_loader_workers() -> int:
+    """Count while the frames of the user's function exist. Training loaders work together, but not with the others."""
+    objects = gc.get_objects()
+    training = sum(one.loader.num_workers for one in objects if type(one) is LoopBatches and hasattr(one, "loader"))
+    return max([training, *(one.num_workers for one in objects if _is_loader(one))])
+
+
+def _is_loader(value: object) -> bool:
+    # `isinstance` would wake up lazy objects. A loader whose constructor has failed may have no attributes.
+    return issubclass(type(value), DataLoader) and hasattr(value, "num_workers")
 
 
 def _build_loop(run: RunConfig, folder: Path) -> RealModel:
     assert run.loop is not None
     context = solo_context(run, folder, torch.device("cpu"))
+    worker = _WorkerWithoutSteps(context)
     try:
-        import_object(run.loop.path)(_WorkerUntilAttach(context), **run.loop.options())
-    except _Attached as attached:
+        import_object(run.loop.path)(worker, **run.loop.options())
+    except _FirstStep, Exception:  # once the model is known, it no longer matters that it cannot compute
+        if worker.attached is None:
+            raise
         epoch_steps = context.batches[0].steps_per_epoch if context.batches else None
-        modules, optimizers = attached.args
+        modules, optimizers = worker.attached
         models = nn.ModuleList(module for module in modules if not isinstance(module, Regularizer))
         steps = run.train.steps or round((run.train.epochs or 0) * (epoch_steps or 0))
-        return _measure(nn.ModuleList(modules), steps, untrained_modules(models, optimizers).values())
-    raise UserError("the loop's function has returned without worker.attach")
+        model = _measure(nn.ModuleList(modules), steps, untrained_modules(models, optimizers).values())
+        return model._replace(loader_workers=_live_loader_workers())
+    raise UserError("the loop's function has returned without worker.attach and worker.steps()")
 
 
 def _build(job: LoadedConfig[RunConfig], folder: Path) -> RealModel:
@@ -175,7 +215,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
     try:
         answer = _build(read_run_config(str(job_file), []), job_file.parent)._asdict()
     except Exception as error:
-        answer = {"error": mask_remembered(one_line(describe_error(error)))}
+        answer = {"error": mask_remembered(one_line(describe_error(error))), "loader_workers": _live_loader_workers()}
     answer_file.write_text(json.dumps(answer))
     os._exit(0)  # without waiting for the user's threads
 
