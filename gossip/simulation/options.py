@@ -188,6 +188,13 @@ class SimulateConfig(Config):
         """The bandwidth of the slowest node, or infinity if unlimited."""
         return min(map(parse_bandwidth, self.bandwidth if isinstance(self.bandwidth, list) else [self.bandwidth]))
 
+    def scaled_times(self, factor: float, keys: Iterable[str]) -> dict[str, Any]:
+        """Return some of the `COMPUTATION_KEYS`, with all their times multiplied."""
+        return {
+            key: {name: factor * one for name, one in times.items()} if isinstance(times, dict) else factor * times
+            for key, times in self.model_dump(include=set(keys)).items()
+        }
+
     def has_links(self, workers: int) -> bool:
         """Return whether the workers are on several nodes, with a limited bandwidth or a latency between them."""
         return workers > self.workers_per_node and (self.bandwidth is not None or self.latency_s > 0)

@@ -80,12 +80,7 @@ class ClusterFile(SimulateConfig):
     def scaled_to(self, model_bytes: float) -> dict[str, Any]:
         """Return the keys that depend on the model for one of another size, as if its times were proportional."""
         factor = model_bytes / (self.model_bytes or model_bytes)
-        scaled: dict[str, Any] = {"model_shapes": None}
-        for key, times in self.model_dump(include=self.model_fields_set & set(COMPUTATION_KEYS)).items():
-            scaled[key] = (
-                {name: factor * one for name, one in times.items()} if isinstance(times, dict) else factor * times
-            )
-        return scaled
+        return {"model_shapes": None} | self.scaled_times(factor, self.model_fields_set & set(COMPUTATION_KEYS))
 
     def figures(self, workers: int, workers_per_node: int, gpus_per_worker: int) -> dict[str, Any]:
         """Return the measured keys of `simulate` for a layout. Further nodes and GPUs repeat the measured ones."""

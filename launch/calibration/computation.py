@@ -26,18 +26,12 @@ from gosgd.gossip.simulation.computation import ASYNC_DILOCO, UNCOMPRESSED, powe
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.orthogonalization import batch_by_shape, make_orthogonal, split_batch
 from gosgd.launch.calibration.stopwatch import shortest_seconds
+from gosgd.launch.jobs.prediction.placeholder_weights import trained_part
 
 _log = logging.getLogger("gosgd")
 _POWERSGD_RANKS = (1, 4, 16, 64)
 _MERGE_WEIGHT = 0.5
 _UPDATE_SIZE = 1e-3
-
-
-def trained_parameters(flat: FlatParameters) -> list[Tensor]:
-    """Return those whose gradients DDP would all-reduce, which excludes an EMA."""
-    untrained_starts = {span.start for span in flat.untrained.values()}
-    starts = zip(flat.parameters, flat.parameter_starts, strict=True)
-    return [parameter for parameter, start in starts if parameter.requires_grad and start not in untrained_starts]
 
 
 def time_computation(flat: FlatParameters, own_compression: Compression | None) -> dict[str, Any]:
@@ -47,7 +41,7 @@ def time_computation(flat: FlatParameters, own_compression: Compression | None) 
         compressions[own_compression.name] = own_compression
     measurements: dict[str, Callable[[], dict[str, Any]]] = {
         "the codecs": partial(_time_messages, flat, list(compressions.values())),
-        "PowerSGD": lambda: {"powersgd_time": _time_powersgd(trained_parameters(flat))},
+        "PowerSGD": lambda: {"powersgd_time": _time_powersgd(flat)},
         "orthogonalization": lambda: {"orthogonalize_time": _time_orthogonalization(flat)},
     }
     figures: dict[str, Any] = {}
@@ -147,8 +141,9 @@ class _GroupOfOne(dist.ProcessGroup):
         return _CompletedWork(tensors)
 
 
-def _time_powersgd(trained: Sequence[Tensor]) -> dict[str, float]:
-    gradients = trained[0].new_empty(sum(parameter.numel() for parameter in trained))
+def _time_powersgd(flat: FlatParameters) -> dict[str, float]:
+    trained = [parameter for parameter in trained_part(flat).parameters if parameter.requires_grad]  # only for shapes
+    gradients = flat.vector.new_empty(sum(parameter.numel() for parameter in trained))
 
     def time_hook(options: PowerSGDOptions) -> float:
         state = powersgd_state(_GroupOfOne(), options)

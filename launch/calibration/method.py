@@ -15,11 +15,12 @@ from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import CollectiveConfig
 from gosgd.gossip.simulation.options import count_shapes, format_bandwidth
-from gosgd.launch.calibration.computation import time_computation, trained_parameters
+from gosgd.launch.calibration.computation import time_computation
 from gosgd.launch.calibration.links import LinkMeter
 from gosgd.launch.calibration.peers import Peers
 from gosgd.launch.calibration.steps import StepStatistics, StepTimer
 from gosgd.launch.errors import print_message
+from gosgd.launch.jobs.prediction.placeholder_weights import trained_part
 
 METHOD = f"{__name__}:Calibration"
 _DIGITS = 3
@@ -70,14 +71,15 @@ class Calibration(Collective):
 
     def _describe_job(self) -> dict[str, Any]:
         device, nodes = self.flat.vector.device, self._peers.nodes
+        trained = trained_part(self.flat)  # as for --model-size, an EMA does not count
         host_names = self._peers.gather(socket.gethostname())
         return {
             "device": torch.cuda.get_device_name(device) if device.type == "cuda" else device.type,
             "nodes": [host_names[ranks[0]] for ranks in nodes],
             "workers_per_node": len(nodes[0]),
             "gpus_per_worker": self.options.processes,
-            "model_size": f"{max(_SMALLEST_SIZE, self.flat.vector.nbytes)}B",
-            "model_shapes": count_shapes(trained_parameters(self.flat)),
+            "model_size": f"{max(_SMALLEST_SIZE, trained.vector.nbytes)}B",
+            "model_shapes": count_shapes(trained.parameters),
         }
 
     def _describe_steps(self, timer: StepTimer) -> dict[str, Any]:

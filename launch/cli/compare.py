@@ -2,6 +2,7 @@
 
 examples:
   gosgd compare slow_cluster
+  gosgd compare job.yaml --cluster cluster.yaml --shrink model.width=48 train.steps=150
   gosgd compare job.yaml --hosts 8 --bandwidth 1Gbit/s --step-time 1s --shrink model.width=48 train.steps=150
   gosgd compare job.yaml --seeds 3 --tune optimizer.lr=0.016,0.032,0.064,...
   gosgd compare job.yaml --methods default,easgd,downpour
@@ -66,12 +67,13 @@ def run(args: Namespace) -> int:
     from gosgd.launch.supervisor.fork_server import ForkServer
 
     with ForkServer() as fork_server:  # before any code of the user is imported
-        job, has_step_time, _, simulate, _, _ = cluster_options.load_job(args)
+        job, has_step_time, _, simulate, sources, cluster_file = cluster_options.load_job(args)
         workers = job.config.run.workers
-        if simulate is None or not has_step_time:
+        if simulate is None or sources is None or not has_step_time:
             raise UserError(
-                "got no step time, expected a description of the cluster; add --hosts 8 --bandwidth 1Gbit/s"
-                " --step-time 1s, or the section simulate: {step_time: 1s, bandwidth: 1Gbit/s}"
+                "got no step time, expected a description of the cluster; add --cluster with the file of gosgd"
+                " calibrate, or --hosts 8 --bandwidth 1Gbit/s --step-time 1s, or the section simulate: {step_time: 1s,"
+                " bandwidth: 1Gbit/s}"
             )
         if workers == 1:
             raise UserError("got one worker, expected several; add --workers 8, or set run.workers")
@@ -82,5 +84,7 @@ def run(args: Namespace) -> int:
             )
         cluster = {"simulate": simulate.model_dump(exclude_defaults=True), "run.workers": workers}
         job = with_values(job, cluster | {"name": job.config.name})
-        options = Options(args.out, args.shrink, methods, args.seeds, args.tune, args.ignore_changed_files)
+        options = Options(
+            args.out, args.shrink, methods, args.seeds, args.tune, args.ignore_changed_files, sources, cluster_file
+        )
         return compare(job, options, fork_server)

@@ -43,6 +43,7 @@ def run(args: Namespace) -> int:
     from gosgd.launch.experiments.explain.answer import format_prediction, predict
     from gosgd.launch.experiments.explain.planned_model import PlannedModel, names_files, plan_model
     from gosgd.launch.jobs.load_config import exchange_options, locate_errors
+    from gosgd.launch.jobs.prediction.placeholder_weights import trained_part
 
     if args.plot is not None:
         check_plot_file(args.plot)
@@ -55,8 +56,9 @@ def run(args: Namespace) -> int:
     for warning in warnings:
         print_message(f"warning: {warning}")
     results: dict[str, Any] = {"workers": job.run.workers, "warnings": warnings, "cluster": None, "link": None}
-    # Finding a loop's model runs the user's code and loads its data, which a given size saves.
-    runs_loop = job.loop is not None and not (simulate and simulate.model_bytes)
+    # Finding a loop's model runs the user's code and loads its data, which a given size saves. A cluster file has
+    # the size, but not that of modules such as an EMA.
+    runs_loop = job.loop is not None and (cluster_file is not None or not (simulate and simulate.model_bytes))
     planned_model = functools.cache(lambda: plan_loop(job) if runs_loop else plan_model(job))
     if not has_exchange and not (args.bandwidth or (simulate and simulate.bandwidth)):
         raise UserError(
@@ -69,7 +71,11 @@ def run(args: Namespace) -> int:
         if args.bandwidth and not simulate.model_bytes and model.flat is None:
             raise UserError(f"--bandwidth needs the size of the weights; set --model-size, or fix this: {model.error}")
         if cluster_file is not None and model.flat is not None:
-            cluster_file.check_model(model.flat.vector.nbytes)
+            own_bytes = trained_part(model.flat).vector.nbytes
+            cluster_file.check_model(own_bytes)
+            if simulate.model_bytes:  # the simulation needs the size of all exchanged tensors
+                nbytes = round(simulate.model_bytes * model.flat.vector.nbytes / own_bytes)
+                simulate = simulate.model_copy(update={"model_size": f"{nbytes}B"})
         with locate_errors(loaded, "simulate"):
             results |= predict(
                 job,

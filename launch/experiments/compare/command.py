@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 from gosgd.configs.loader import LoadedConfig, with_values
 from gosgd.configs.secret_store import write_config
+from gosgd.launch.calibration.cluster_file import ClusterFile
+from gosgd.launch.calibration.sources import Sources
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
 from gosgd.launch.experiments.compare.baseline_search import BaselineSearch, most_work
 from gosgd.launch.experiments.compare.probe import JobProbe, probe
@@ -38,7 +40,7 @@ _VALIDATES_SINCE = 15  # a version of the run directory
 
 
 class Options(NamedTuple):
-    """The command's options, apart from those that describe the cluster."""
+    """The command's options, and where the figures of the job's `simulate` section come from."""
 
     out: Path | None
     shrink: Sequence[str]
@@ -46,6 +48,8 @@ class Options(NamedTuple):
     seeds: int
     tune: Sequence[str]
     ignore_changed_files: bool
+    sources: Sources
+    cluster_file: ClusterFile | None
 
 
 def compare(job: LoadedConfig[RunConfig], options: Options, fork_server: ForkServer) -> int:
@@ -71,25 +75,27 @@ def compare(job: LoadedConfig[RunConfig], options: Options, fork_server: ForkSer
                 " directory"
             )
         try:
-            return _write_results(study, _train(study, real, selected))
+            return _write_results(study, _train(study, real, selected, options))
         except Interrupted:
             print_message("run the same command again to continue the comparison")
             raise
 
 
-def _train(study: Study, real: RealJob, selected: Sequence[str]) -> Findings:
+def _train(study: Study, real: RealJob, selected: Sequence[str], options: Options) -> Findings:
     print_message("trying the job")
     probe_folder = SweepFolder(study.folder.path / ".probe")
     probe_folder.ignore_changed_files = study.folder.ignore_changed_files
     short_study = replace(study, folder=probe_folder, seeds=1, grid=Grid({}), variants={}, later_work=math.inf)
     found = probe(short_study, real, study.began_before(_VALIDATES_SINCE))
+    if options.cluster_file is not None:
+        options.cluster_file.check_model(real.model.nbytes if real.model else found.planner.trained.vector.nbytes)
     study.job, study.split = found.planner.job, found.split
     for name in (_BEST_FILE, VERDICT_FILE):  # an interrupted comparison must not leave those of an earlier one
         (study.folder.path / name).unlink(missing_ok=True)
 
     stages = Stages(study, found)
     try:
-        return _train_stages(stages, found, real, selected)
+        return replace(_train_stages(stages, found, real, selected), sources=options.sources.text)
     except Interrupted, KeyboardInterrupt:
         if finished := stages.finished:
             budget_s = found.planner.budget_s

@@ -11,7 +11,7 @@ import torch
 from gosgd.configs.loader import LoadedConfig, with_values
 from gosgd.gossip.compression.ddp_options import PowerSGDOptions
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.simulation.options import count_shapes
+from gosgd.gossip.simulation.options import COMPUTATION_KEYS, count_shapes
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.experiments.compare.rows import (
     ASYNC_DILOCO,
@@ -293,8 +293,9 @@ class Planner:
         return changes
 
     def _compute_times(self, settings: Settings) -> list[float]:
-        """Return each worker's mean time for a step, without jitter and without the all-reduce within a worker."""
-        run = with_values(self.job, settings | {"simulate.jitter": 0, "simulate.intra_node_bandwidth": None}).config
+        """Return each worker's mean time for a step, without jitter, orthogonalization and its own all-reduce."""
+        plain = {"simulate.jitter": 0, "simulate.intra_node_bandwidth": None, "simulate.orthogonalize_time": 0}
+        run = with_values(self.job, settings | plain).config
         assert run.simulate is not None
         return [round(float(one), 9) for one in DryRun(run, FullySyncConfig(), run.simulate, self.flat).mean_step_s]
 
@@ -371,6 +372,7 @@ class Planner:
 
     def _cost(self, settings: Settings, steps: int | None) -> StepCost:
         """Predict the mean step of a run. For PowerSGD, one step is uncompressed, and None means the later ones."""
+        settings = settings | self.optimizer_settings
         if (key := repr((settings, steps))) not in self._costs:
             run = with_values(self.job, settings).config
             run = run.model_copy(update={"train": run.train.model_copy(update={"steps": steps})})
@@ -425,8 +427,9 @@ def _widened_shapes(flat: FlatParameters, nbytes: float) -> dict[str, int]:
 
 
 def _timed_as(step_s: float) -> Settings:
-    """Return the simulation in which each step takes this long, including its communication."""
+    """Return the simulation in which each step takes this long, including all that its method adds."""
     free = {"bandwidth": None, "intra_node_bandwidth": None, "latency": 0, "jitter": 0}
+    free |= dict.fromkeys(COMPUTATION_KEYS, 0)
     return {f"simulate.{key}": value for key, value in (free | {"step_time": float(f"{step_s:.9g}")}).items()}
 
 

@@ -40,13 +40,14 @@ class Stages:
         if is_decided or getattr(run.optimizer, "name", None) == "muon" or not has_hidden_layer:
             return []
         print_message("trying train.orthogonalize on one GPU")
-        row = planner.row(ONE_GPU)
-        variants = {
-            ONE_GPU: planner.variant(row),
-            f"{ONE_GPU} (orthogonalized)": planner.variant(row) | _ORTHOGONALIZED,
-        }
+        rows, variants = {}, {}
+        for name, settings in ((ONE_GPU, {}), (f"{ONE_GPU} (orthogonalized)", _ORTHOGONALIZED)):
+            planner.optimizer_settings = settings  # its time leaves the row fewer steps
+            rows[name] = planner.row(ONE_GPU)
+            variants[name] = planner.variant(rows[name])
+        planner.optimizer_settings = {}
         outcomes = replace(self.study, variants={}, grids={}, later_work=math.inf).train(variants)
-        plain, other = (Result(name, row, outcome, self._found.metric) for name, outcome in outcomes.items())
+        plain, other = (Result(name, rows[name], outcome, self._found.metric) for name, outcome in outcomes.items())
         if other.score is not None and find_winner([plain, other], self._found.initial_score) == (other, []):
             planner.optimizer_settings = _ORTHOGONALIZED
         return [plain, other]

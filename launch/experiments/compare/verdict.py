@@ -36,6 +36,7 @@ class Findings:
         optimizer_trials: one GPU without and with `train.orthogonalize`, if that was tried.
         is_complete: whether all baselines were trained, rather than those of `--methods`.
         schedule_problem: the answer if a row has not run through the job's whole schedule.
+        sources: the sentences that tell which figures of the cluster were measured, and which assumed.
     """
 
     probe: JobProbe
@@ -49,6 +50,7 @@ class Findings:
     longer: Sequence[Result] = ()
     speedup: SpeedUp | None = None
     schedule_problem: str = ""
+    sources: Sequence[str] = ()
 
     @property
     def planner(self) -> Planner:
@@ -219,7 +221,8 @@ def _lines(findings: Findings) -> Iterator[str]:
     if planner.flat.untrained:
         extra = size(planner.real_bytes - planner.model_bytes)
         timed += f" The methods other than DDP also send {extra} of modules that no optimizer trains, such as an EMA."
-    yield f"{timed} Compression, start-up and the final average take no simulated time."
+    yield f"{timed} Start-up and the final average take no simulated time."
+    yield from findings.sources
     yield from _next_steps(findings, trained)
 
 

@@ -70,7 +70,9 @@ class DryRun(SynchronousClock):
         if (flat := trained_part(self.flat)) is self.flat:
             return self
         size = self.model_bytes and f"{self.simulated_bytes(flat.vector.nbytes)}B"
-        return DryRun(self.run, exchange, self.options.model_copy(update={"model_size": size}), flat)
+        share = flat.vector.nbytes / self.flat.vector.nbytes
+        times = self.options.scaled_times(share, ("write_time", "merge_time"))
+        return DryRun(self.run, exchange, self.options.model_copy(update={"model_size": size} | times), flat)
 
     def _broadcast_from_rank_0(self, values: np.ndarray, group: dist.ProcessGroup | None) -> np.ndarray:
         return values

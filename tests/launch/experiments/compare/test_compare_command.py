@@ -491,3 +491,18 @@ def test_neither_a_second_call_nor_an_edit_gives_a_mixed_verdict(capfd):
 def test_invalid_input_writes_nothing(words, message):
     _, _, err = compare(*words.split(), code=2)
     assert message in err and not Path("runs").exists()
+
+
+@pytest.mark.slow
+def test_a_cluster_file_sets_the_layout_and_the_costs_and_is_named_as_their_source():
+    measured = {"format_version": 1, "job": "job", "device": "cpu", "nodes": ["a", "b"], "model_size": "1088B"}
+    measured |= {"step_time": [1.0, 1.0], "bandwidth": ["1Gbit/s", "2Gbit/s"], "latency": 0.0}
+    measured |= {"write_time": {"none": 0.25, "modulo": 0.5}, "merge_time": 0.25, "powersgd_time": {"rank1": 0.5}}
+    Path("cluster.yaml").write_text(json.dumps(measured))
+    job = "simulate=null", "train={steps: 13, orthogonalize: false}"
+    verdict, out, _ = compare(*job, "--cluster", "cluster.yaml", "--methods", "DDP")
+    (row,) = verdict["rows"]
+    assert row["steps"] == 8 and row["simulated_seconds"] == pytest.approx(8 * 1.5, rel=1e-3)
+    assert "Measured by gosgd calibrate: step times, bandwidth, latency and the time of writing messages" in out
+    assert "Assumed: no random stragglers; no time for orthogonalization." in out
+    assert yaml.safe_load(Path("runs/job/best.yaml").read_text())["run"]["nodes"] == 2

@@ -61,6 +61,23 @@ def test_powersgd_spends_a_larger_budget_on_its_rank_once_it_has_twice_the_steps
     assert 1 < ranks[0] == ranks[1] < ranks[2] and rows[2].steps == 400
 
 
+@pytest.mark.parametrize("method", ["DDP", "DDP (accumulation)", POWERSGD, "One GPU", "PerSyn"])
+def test_each_row_pays_once_for_the_orthogonalization_that_all_share(method):
+    def plan(seconds):
+        made = planner(
+            f"simulate.orthogonalize_time={seconds}", "simulate.bandwidth=4Gbit/s", batch_key="data.batch_size"
+        )
+        made.optimizer_settings = {"train.orthogonalize": True}
+        row = made.row(method)
+        return row, with_values(made.job, made.variant(row)).config.simulate
+
+    (free, _), (row, simulate) = plan(0), plan(0.01)
+    assert row.settings["exchange"] == free.settings["exchange"] and row.step_s - free.step_s == pytest.approx(
+        0.01, rel=0.1
+    )
+    assert simulate.orthogonalize_time == (0 if row.shortcut else 0.01)  # the step time of a shortcut includes it
+
+
 def test_a_custom_topology_is_a_row_of_its_own():
     runs = planned("exchange={method: matrix, schedule: ring, tau: 8}")
     assert list(runs) == ["Mixing matrix", *ROWS] and runs["Mixing matrix"].train.steps == 100
