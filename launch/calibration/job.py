@@ -4,7 +4,7 @@ import contextlib
 import os
 import secrets
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,7 @@ from gosgd.trainers.simulation import workload_of
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import CLUSTER, NewerFormatError
 
+_STOPPED = "the calibration was stopped, so nothing was written"
 _NEVER = 10**15
 _UNTIMED_STEPS = WARMUP_STEPS + 1
 """In the last step of a job, the workers wait for each other."""
@@ -45,6 +46,7 @@ _ONLY_STEPS: dict[str, Any] = {
     "run.eval_at_start": False,
     "run.eval_local": False,
     "run.checkpoint_every": 0,
+    "run.grace_s": 86_400.0,  # the measurements are one long step, which must not bring a warning about checkpoints
     "run.tensorboard": False,
     "run.loggers": [],
 }
@@ -139,7 +141,7 @@ class CalibrationDefinition(YamlJobDefinition):
             print_message(message)
             return FAILED
         if not exit_code:
-            print_message("the calibration was stopped, so nothing was written")
+            print_message(_STOPPED)
         return exit_code or FAILED
 
     def _write(self, plan: YamlPlan, entries: dict[str, Any]) -> int:
@@ -168,6 +170,16 @@ def _check_nodes(run: RunConfig, job: Job) -> None:
         )
 
 
+@contextlib.contextmanager
+def _failing_if_stopped() -> Iterator[None]:
+    """A stop signal ends a worker with code 0, because a job can resume. A calibration cannot."""
+    try:
+        yield
+    except SystemExit as end:
+        print_message(_STOPPED)
+        raise SystemExit(end.code or FAILED) from None
+
+
 def calibrate_in_worker(definition: CalibrationDefinition, timeout_s: float) -> int:
     """Take part in a calibration as the worker that the environment describes, and return the exit code."""
 
@@ -176,7 +188,7 @@ def calibrate_in_worker(definition: CalibrationDefinition, timeout_s: float) -> 
         definition.cleanup.close()
         os._exit(FAILED)  # the main thread is blocked in a collective
 
-    with definition.cleanup:
+    with definition.cleanup, _failing_if_stopped():
         if (workers := int(os.environ["WORLD_SIZE"])) > 1:
             try:
                 roll_call = RollCall(int(os.environ["RANK"]), workers, timeout_s)

@@ -21,6 +21,7 @@ from gosgd.launch.calibration.peers import Peers
 from gosgd.launch.calibration.steps import StepStatistics, StepTimer
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.prediction.placeholder_weights import trained_part
+from gosgd.launch.process_setup import exit_on_signals
 
 METHOD = f"{__name__}:Calibration"
 _DIGITS = 3
@@ -60,6 +61,7 @@ class Calibration(Collective):
         if self._timer is None:
             self._peers = Peers(self.job, self.group, self.flat.vector.device)
             self._timer = StepTimer(self._peers, self.flat.parameters, options.fewest_steps, options.most_steps)
+            exit_on_signals()  # there is no training to save
             self._announce("the steps")
         if self._timer.end_step():
             entries = self._describe_job() | self._describe_steps(self._timer) | self._measure_links()

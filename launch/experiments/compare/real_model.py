@@ -168,16 +168,19 @@ def _build_loop(run: RunConfig, folder: Path) -> RealModel:
     worker = _WorkerWithoutSteps(context)
     try:
         import_object(run.loop.path)(worker, **run.loop.options())
+        loader_workers = 0
     except _FirstStep, Exception:  # once the model is known, it no longer matters that it cannot compute
         if worker.attached is None:
             raise
-        epoch_steps = context.batches[0].steps_per_epoch if context.batches else None
-        modules, optimizers = worker.attached
-        models = nn.ModuleList(module for module in modules if not isinstance(module, Regularizer))
-        steps = run.train.steps or round((run.train.epochs or 0) * (epoch_steps or 0))
-        model = _measure(nn.ModuleList(modules), steps, untrained_modules(models, optimizers).values())
-        return model._replace(loader_workers=_live_loader_workers())
-    raise UserError("the loop's function has returned without worker.attach and worker.steps()")
+        loader_workers = _live_loader_workers()
+    if worker.attached is None:
+        raise UserError("the loop's function has returned without worker.attach")
+    epoch_steps = context.batches[0].steps_per_epoch if context.batches else None
+    modules, optimizers = worker.attached
+    models = nn.ModuleList(module for module in modules if not isinstance(module, Regularizer))
+    steps = run.train.steps or round((run.train.epochs or 0) * (epoch_steps or 0))
+    model = _measure(nn.ModuleList(modules), steps, untrained_modules(models, optimizers).values())
+    return model._replace(loader_workers=loader_workers)
 
 
 def _build(job: LoadedConfig[RunConfig], folder: Path) -> RealModel:

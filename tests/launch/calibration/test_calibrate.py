@@ -120,6 +120,28 @@ def test_a_lost_worker_is_named(signal_name, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.nightly
+def test_a_stopped_calibration_fails_and_leaves_nothing(capsys):
+    assert main([*CALIBRATE, "loop.signal_name=SIGTERM", "--workers", "2"]) == 1
+    assert "nothing was written" in capsys.readouterr().err
+    assert files() == ["job.yaml"]
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_an_ema_changes_neither_the_size_of_the_model_nor_the_bytes_of_ddp(capsys):
+    explained = []
+    for ema in ("loop.ema=false", "loop.ema=true"):
+        assert main([*CALIBRATE, ema]) == 0
+        capsys.readouterr()
+        other_cluster = "--hosts", "2", "--bandwidth", "1Mbit/s", "exchange={method: persyn, tau: 1}"
+        assert main(["explain", "job.yaml", ema, "--cluster", "cluster.yaml", *other_cluster, "--json"]) == 0
+        explained.append(json.loads(capsys.readouterr().out)["cluster"])
+    plain, with_ema = ([one[row]["inter_node_bytes"] for row in ("ddp", "this")] for one in explained)
+    assert with_ema == pytest.approx([plain[0], 2 * plain[1]], rel=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("hosts", "override", "message"),
     [
