@@ -160,11 +160,12 @@ def learning_rates(row):
 def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_the_settings_for_the_real_job(capsys):
     words = "--methods", "ddp,ddp_bfloat16", "GoSGD", "loop.lr=0.1"
     with start(*words) as process:
-        until(Path("runs/job/DDP_seed-0/final/summary.json").exists)
+        first = Path("runs/job/DDP_seed-0/final/summary.json")
+        until(lambda: first.exists() and "test_metrics" in first.read_text())
         process.send_signal(signal.SIGINT)
         table = process.communicate()[0].splitlines()
         assert process.returncode == 130
-    loss = json.loads(Path("runs/job/DDP_seed-0/final/summary.json").read_text())["loss"]
+    loss = json.loads(first.read_text())["loss"]
     assert ["DDP", f"{loss:.4f}"] in [line.split()[:2] for line in table] and "incomplete" in table[-1]
     assert not Path("runs/job/verdict.json").exists()
     verdict, out, err = compare(*words)
@@ -173,13 +174,14 @@ def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_the_se
     rows = by_name(verdict)
     assert [row["name"] for row in verdict["rows"]] == ["DDP", "DDP (bfloat16)", "GoSGD"]
     for row in rows.values():
-        assert [row[key] for key in ("steps", "simulated_seconds", "score")] == [
+        assert [row[key] for key in ("steps", "simulated_seconds", "validation_score")] == [
             summary(row)[key] for key in ("steps", "simulated_seconds", "loss")
         ]
+        assert row["score"] == summary(row)["test_metrics"]["loss"] != row["validation_score"]
     assert rows["DDP"]["steps"] == 9, "the all-reduce of 500 MB takes 4 s, and follows a third of the step"
     for row in verdict["rows"]:
         assert row["simulated_seconds"] == pytest.approx(40, abs=max(2, row["simulated_seconds"] / row["steps"]))
-    best = min(verdict["rows"], key=lambda row: row["score"])
+    best = min(verdict["rows"], key=lambda row: row["validation_score"])
     assert verdict["best"] == best["name"] and not best["name"].startswith("DDP")
     low_s, high_s = (factor * best["simulated_seconds"] for factor in verdict["speedup_range"])
     baselines = [row for name, row in rows.items() if name.startswith("DDP")]
@@ -248,8 +250,8 @@ def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
     best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
     assert "simulate" not in best and not {"eval_every", "log_every"} & best["run"].keys()
 
-    assert forked(["train", "runs/job/best.yaml", "loop.held_out=validation"]) == 0
-    under_torchrun("runs/job/best.yaml", "run.dir=torchrun", "loop.held_out=validation")
+    assert forked(["train", "runs/job/best.yaml"]) == 0
+    under_torchrun("runs/job/best.yaml", "run.dir=torchrun")
     for run in ("runs/job-best", "torchrun"):
         assert json.loads(Path(run, "final/summary.json").read_text())["loss"] == by_name(verdict)["DDP"]["score"]
         assert yaml.safe_load(Path(run, "config.resolved.yaml").read_text())["loop"]["file"] == f"{run}/own"
