@@ -139,7 +139,7 @@ def test_the_final_average_of_bfloat16_weights_is_rounded_once(build, monkeypatc
     monkeypatch.setattr(p2p_leaving, "_JOINT_STOP_S", PATIENCE_S)
     workers = build(((0, 1), (2, 3, 4)), method, dtype=torch.bfloat16)
     start(workers)
-    until(lambda: [worker.receive() or len(worker.queue.peers) for worker in workers] == [4] * 5)
+    until(lambda: [worker.answer() or len(worker.queue.peers) for worker in workers] == [4] * 5)
     expected = randomize(workers).double().mean(0)
     assert together(workers, lambda worker: worker.close(stay=stay)) == [True, False, False, False, False]
     torch.testing.assert_close(workers[0].flat.vector.double(), expected, rtol=2**-8, atol=1e-6)
@@ -151,7 +151,7 @@ def test_the_final_average_of_bfloat16_weights_is_rounded_once(build, monkeypatc
 def test_the_deadline_cancels_the_final_average(build, monkeypatch, method):
     workers = build(((0,), (1,)), method)
     start(workers)
-    until(lambda: [worker.receive() or len(worker.queue.peers) for worker in workers] == [1, 1])
+    until(lambda: [worker.answer() or len(worker.queue.peers) for worker in workers] == [1, 1])
     monkeypatch.setattr(workers[0].transport._fetcher, "fetch", lambda remote: False)  # no weights arrive
     for worker in workers:
         worker.transport.deadline.has_checkpoints = True
