@@ -58,7 +58,7 @@ class ClusterFile(SimulateConfig):
     def write(self, path: Path) -> None:
         entries = self.model_dump(exclude_unset=True)
         own_entries = {key: value for key, value in entries.items() if key not in SimulateConfig.model_fields}
-        text = yaml.safe_dump(own_entries | entries, default_flow_style=None, sort_keys=False, width=116)
+        text = yaml.safe_dump(own_entries | entries, default_flow_style=None, sort_keys=False, width=math.inf)
         write_atomically(path, lambda temp_path: temp_path.write_text(_HEADER + text, "utf-8"))
 
     @property

@@ -26,6 +26,14 @@ def test_a_synchronous_job_has_the_same_loss_on_hosts_and_in_simulated_time(tmp_
     assert found["ratio without the link model"] < found["ratio"]
 
 
+def test_a_calibration_finds_no_more_bandwidth_and_no_shorter_steps_than_were_set(tmp_path):
+    if reason := why_none():
+        pytest.skip(reason)
+    found = results_of("calibration", tmp_path)["200 Mbit/s"]
+    assert 0 < found["Mbit/s of host 1"]["ratio"] < 1.1 and found["step time of host 1"]["ratio"] > 0.99
+    assert found["s per step of persyn"]["gosgd"] > found["step time of host 1"]["gosgd"]
+
+
 def test_the_overhead_is_measured_in_pairs(tmp_path):
     ((normal, simulated),) = results_of("overhead", tmp_path)["gosgd"]
     assert normal > 0 and simulated > 0
