@@ -85,7 +85,7 @@ def test_muon_decides_in_the_first_step_of_a_start_or_a_resume_and_then_never_wa
     first, resumed = trainer(), trainer()
     train(first, range(3))
     resumed.bare_model.load_state_dict(first.bare_model.state_dict())
-    resumed.load_state_dict(copy.deepcopy(first.state_dict()))
+    resumed.state.load_state_dict(copy.deepcopy(first.state.state_dict()))
     for local in first, resumed:
         train(local, range(3, 6))
     torch.testing.assert_close(resumed.bare_model.state_dict(), first.bare_model.state_dict(), rtol=0, atol=0)

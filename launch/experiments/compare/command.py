@@ -90,6 +90,7 @@ def _train(study: Study, real: RealJob, selected: Sequence[str], options: Option
     if options.cluster_file is not None:
         options.cluster_file.check_model(real.model.nbytes if real.model else found.planner.trained.vector.nbytes)
     study.job, study.split = found.planner.job, found.split
+    study.can_divide_batches = found.planner.traits.can_divide_batches
     for name in (_BEST_FILE, VERDICT_FILE):  # an interrupted comparison must not leave those of an earlier one
         (study.folder.path / name).unlink(missing_ok=True)
 

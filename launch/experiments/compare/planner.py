@@ -86,6 +86,7 @@ class JobTraits(NamedTuple):
         real_steps: the real job's steps, if `--shrink` has changed them.
         model_bytes, buffer_bytes: the sizes of the real model without modules such as an EMA, and of its buffers.
         can_accumulate: whether the job follows `train.grad_accum_steps`.
+        can_divide_batches: whether `balanced_sync` can choose the samples of each worker.
         batch_key: the key with which one process computes the same gradient as several do, if there is one.
         stretch: the settings with which any number of steps runs through the job's schedule; empty if it scales.
     """
@@ -96,6 +97,7 @@ class JobTraits(NamedTuple):
     model_bytes: float | None = None
     buffer_bytes: int | None = None
     can_accumulate: bool = True
+    can_divide_batches: bool = True
     batch_key: str | None = None
     stretch: Settings = {}  # noqa: RUF012
 

@@ -127,6 +127,8 @@ class _Prober:
             accumulates = bool(result.environment.get("uses_micro_batches"))
             batch_key = self._batch_key_of_loop(main, solo, has_batch_norm)
             traits = traits._replace(stretch=stretch, can_accumulate=accumulates, batch_key=batch_key)
+            has_index = bool(result.environment.get("can_multiply_batches"))
+            traits = traits._replace(can_divide_batches=accumulates and has_index)
         first = next((line for line in result.evaluations if not line["step"]), {})
         initial_score = first.get(f"test_{metric.name}")
         planner = Planner(job, flat, traits)

@@ -112,6 +112,7 @@ class Study:
         grids: the `tune` section of each variant that has its own.
         has_trials: False if each variant takes the first point of its grid without a search.
         digests: those of the user's code and data files, which all runs must share.
+        can_divide_batches: False once a trial has shown that the job cannot run with `balanced_sync`.
     """
 
     job: LoadedConfig[RunConfig]
@@ -127,6 +128,7 @@ class Study:
     grids: dict[str, dict[str, list[Any]]] = field(default_factory=dict)
     has_trials: bool = True
     digests: dict[str, str] = field(default_factory=dict)
+    can_divide_batches: bool = True
 
     def began_before(self, version: int) -> bool:
         """Return whether the comparison has runs that are older than this version of the run directory."""
@@ -222,6 +224,8 @@ class Study:
         return has_grown
 
     def _why_not(self, name: str, settings: Settings) -> str:
+        if not self.can_divide_batches and settings.get("exchange", {}).get("method") == "balanced_sync":
+            return "with `loop`, it needs worker.micro_batches(), and a data set with random access in worker.batches"
         self.variants[name] = settings
         try:
             self._check(self.folder.assign([Combination(name, with_values(self.job, settings))], True))
