@@ -316,6 +316,8 @@ def _differences(results: Sequence[Result], planner: Planner) -> Iterator[str]:
     usual = batches.get(DDP) or max(batches.values(), default=0)
     if others := [f"{batch} for {name}" for name, batch in batches.items() if batch != usual]:
         yield f"the global batch is {usual}, but {join_with_and(others)}"
+    if planner.flat.untrained:
+        yield "an EMA lags most in the rows with few steps, so score the model itself, or shorten the EMA's horizon"
     replicate = planner.job.config.train.replicate
     if merged := [result.name for result in results if result.row.settings.get("train.replicate", 1) > replicate]:
         yield f"each node is one worker for {join_with_and(merged)}"
