@@ -313,7 +313,9 @@ def _baseline_notes(findings: Findings) -> Iterator[str]:
 
 def _differences(results: Sequence[Result], planner: Planner) -> Iterator[str]:
     batches = {result.name: batch for result in results if (batch := global_batch(result.outcome))}
-    usual = batches.get(DDP) or max(batches.values(), default=0)
+    gpus = planner.job.config.run.workers * planner.job.config.train.replicate
+    like_job = (batches.get(result.name) for result in results if result.row.batches in (0, gpus))
+    usual = next(filter(None, like_job), max(batches.values(), default=0))
     if others := [f"{batch} for {name}" for name, batch in batches.items() if batch != usual]:
         yield f"the global batch is {usual}, but {join_with_and(others)}"
     if planner.flat.untrained:

@@ -508,3 +508,10 @@ def test_a_cluster_file_sets_the_layout_and_the_costs_and_is_named_as_their_sour
     assert "Measured by gosgd calibrate: step times, bandwidth, latency and the time of writing messages" in out
     assert "Assumed: no random stragglers; no time for orthogonalization." in out
     assert yaml.safe_load(Path("runs/job/best.yaml").read_text())["run"]["nodes"] == 2
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_without_a_row_of_plain_ddp_the_global_batch_is_still_that_of_the_job():
+    _, out, _ = compare(*WITH_WARMUP, "loop.accumulates=true", "--methods=DDP accumulation,DDP bfloat16")
+    assert "The global batch is 16, but 32 for DDP (accumulation)." in out
