@@ -62,7 +62,7 @@ class Observer:
         spy(exchange, "count_step", after=lambda: self.note("before"))
         spy(exchange, "step", after=self.end_step)
         if not exchange.job.clock.simulated:  # an evaluating worker merges messages between its steps
-            spy(exchange, "publish", before=lambda: self.note("between"))
+            spy(exchange.snapshots, "publish", before=lambda: self.note("between"))
 
     def watch_collectives(self):
         if self.exchange.traits.divides_batches:

@@ -53,7 +53,11 @@ def recommend(
     sections: dict[str, Any] = dict(run) | {"simulate": options}
     sections |= {name: sections[name].model_copy(update=changes) for name, changes in layout.items()}
     rules, jobs, errors = [], {}, []
+    # Whether `balanced_sync` can divide the batches of a loop shows only when it runs.
+    may_divide_batches = run.loop is None or run.exchange.method == "balanced_sync"
     for rule in (rule.filled_in(advised_cluster) for rule in advice_for(advised_cluster)):
+        if not may_divide_batches and (rule.exchange or {}).get("method") == "balanced_sync":
+            continue
         try:
             if rule.exchange is not None:
                 jobs[rule.situation] = _validated(sections | {"exchange": rule.exchange})
