@@ -100,7 +100,10 @@ class AttachedLoop:
         job = context.job if self.exchange is None else self.exchange.job
         for index, batches in enumerate(context.batches):
             batches.start(generation)
-            batches.measure_wait = state.loading
+            if run.train.profile is not None:
+                batches.measure_wait = state.loading
+            elif state.data_wait is not None:  # which is cheaper in each step
+                batches.measure_wait = state.data_wait.measure
             if not batches.drawn_early:
                 pool_batches(run, job, generation, batches.stream, index)
 
