@@ -18,7 +18,7 @@ from gosgd.launch.experiments.compare.results import OUTRUN, Result, find_winner
 from gosgd.launch.experiments.compare.rows import DEFAULT, select_rows
 from gosgd.launch.experiments.compare.schedules import RateCurve
 from gosgd.launch.experiments.compare.stages import Stages
-from gosgd.launch.experiments.compare.study import Grid, Interrupted, Study, check_own_files
+from gosgd.launch.experiments.compare.study import Grid, Study, StudyInterrupted, check_own_files
 from gosgd.launch.experiments.compare.verdict import Findings, make_table, make_verdict
 from gosgd.launch.experiments.report.verdict import VERDICT_FILE, ComparisonVerdict
 from gosgd.launch.experiments.sweep.comparison import update_comparison
@@ -76,7 +76,7 @@ def compare(job: LoadedConfig[RunConfig], options: Options, fork_server: ForkSer
             )
         try:
             return _write_results(study, _train(study, real, selected, options))
-        except Interrupted:
+        except StudyInterrupted:
             print_message("run the same command again to continue the comparison")
             raise
 
@@ -97,7 +97,7 @@ def _train(study: Study, real: RealJob, selected: Sequence[str], options: Option
     stages = Stages(study, found)
     try:
         return replace(_train_stages(stages, found, real, selected), sources=options.sources.text)
-    except Interrupted, KeyboardInterrupt:
+    except StudyInterrupted, KeyboardInterrupt:
         if finished := stages.finished:
             budget_s = found.planner.budget_s
             equal = [result for result in finished if result.row.budget_s == budget_s]

@@ -9,7 +9,7 @@ from gosgd.launch.errors import print_message
 from gosgd.launch.experiments.compare.probe import JobProbe
 from gosgd.launch.experiments.compare.results import OUTRUN, Result, find_winner
 from gosgd.launch.experiments.compare.rows import ONE_GPU, Row
-from gosgd.launch.experiments.compare.study import Interrupted, Outcome, Study
+from gosgd.launch.experiments.compare.study import Outcome, Study, StudyInterrupted
 from gosgd.launch.experiments.sweep.combinations import Settings
 
 TIME_TOLERANCE = 0.05
@@ -84,7 +84,7 @@ class Stages:
         for _ in range(1 + _MAX_CORRECTIONS):
             try:
                 results = record(self.study.train({name: self.planner.variant(row) for name, row in pending.items()}))
-            except Interrupted as stop:
+            except StudyInterrupted as stop:
                 record(stop.outcomes)
                 raise
             if not (pending := {result.name: row for result in results if (row := self._corrected(result))}):

@@ -93,7 +93,7 @@ class Outcome(NamedTuple):
     has_failed: bool = False
 
 
-class Interrupted(SystemExit):
+class StudyInterrupted(SystemExit):
     """A signal has stopped the runs. `outcomes` has the variants of the current stage that had finished."""
 
     def __init__(self, exit_code: int, entries: Sequence[SweepEntry] = ()) -> None:
@@ -145,7 +145,7 @@ class Study:
         names = [name for name in variants if name not in rejected]
         try:
             outcomes = self._outcomes(names, self.run(names) if names else [])
-        except Interrupted as stop:
+        except StudyInterrupted as stop:
             stop.outcomes = {name: one for name, one in self._outcomes(names, stop.entries).items() if one.runs}
             raise
         outcomes |= {name: Outcome(problem=f"cannot run: {reason}") for name, reason in rejected.items()}
@@ -184,7 +184,7 @@ class Study:
             return DONE
 
         if exit_code := command.train_selected(self.folder, selected, self._check, self._train, False, collect):
-            raise Interrupted(exit_code, entries)
+            raise StudyInterrupted(exit_code, entries)
         return entries
 
     def narrow_grid(self, name: str, earlier: Outcome) -> None:
@@ -201,7 +201,7 @@ class Study:
             self.folder.tuning_failures = []
             tuned = command.tune(self.folder, self._plan(names), self._check, self._train, dry_run=False)
             if isinstance(tuned, int):
-                raise Interrupted(tuned)
+                raise StudyInterrupted(tuned)
             selected = tuned
             if extensions == _MAX_EXTENSIONS or not self._extend_grids(selected):
                 break

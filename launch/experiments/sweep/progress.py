@@ -38,7 +38,7 @@ def work_of(run: RunConfig, steps: float | None = None) -> float:
 
 
 @dataclass
-class Pace:
+class SweepPace:
     """The work of earlier stages of a command, and the seconds that it has taken."""
 
     work: float = 0
@@ -60,9 +60,9 @@ class SweepProgress:
         total: int,
         work: Mapping[str, float] | None = None,
         later_work: float = 0,
-        pace: Pace | None = None,
+        pace: SweepPace | None = None,
     ) -> None:
-        self._work, self._later_work, self._pace = work or {}, later_work, pace or Pace()
+        self._work, self._later_work, self._pace = work or {}, later_work, pace or SweepPace()
         self._ended_work = 0.0
         self._start_time = time.monotonic()
         self._num_ended = ended

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from gosgd.gossip.runtime.devices.device_assignment import find_accelerators
 from gosgd.launch.experiments.sweep import attempt
 from gosgd.launch.experiments.sweep.checks import CheckedRun
-from gosgd.launch.experiments.sweep.progress import Pace, SweepProgress, work_of
+from gosgd.launch.experiments.sweep.progress import SweepPace, SweepProgress, work_of
 from gosgd.launch.experiments.sweep.runs import State, SweepRun
 from gosgd.launch.jobs.leading_imports import shared_libraries
 from gosgd.launch.jobs.resources import Resources
@@ -91,7 +91,7 @@ class Scheduler:
         self._max_parallel_runs = parallel
         self._active_runs: dict[int, _ActiveRun] = {}
         self._process_bytes: dict[str, int] = {}  # the largest process of the finished runs, by `_memory_key`
-        self._pace = Pace()
+        self._pace = SweepPace()
         if machine.gpus:
             fork_server.close()  # start runs without forking, because GPU drivers are not fork-safe
 

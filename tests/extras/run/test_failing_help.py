@@ -40,7 +40,7 @@ RECORDING = [
     *(
         "journal.layouts.Layouts.take_apart",
         "state.own_record.Selection.record",
-        "synchronous.restart.snapshots.Snapshots.write",
+        "synchronous.restart.snapshots.StepSnapshots.write",
     ),
 ]
 

@@ -17,8 +17,8 @@ from gosgd.extras.run.synchronous.restart.published_status import update_status
 from gosgd.extras.run.synchronous.restart.snapshots import (
     COMPLETE,
     GroupMembership,
-    Snapshots,
     StateSnapshot,
+    StepSnapshots,
     admission_record,
     answer_record,
     due_record,
@@ -52,7 +52,7 @@ class CatchUp:
         self._ranks = ranks
         self._machine = machine
         self._board = ranks.board
-        self._snapshots = Snapshots(ranks.board)
+        self._snapshots = StepSnapshots(ranks.board)
         self._read_checkpoint = read_checkpoint
         self._has_whole_state = False
         self._used_at = NEVER

@@ -10,8 +10,8 @@ from gosgd.extras.run.synchronous.restart.positions import LoopPosition
 from gosgd.extras.run.synchronous.restart.snapshots import (
     COMPLETE,
     GroupMembership,
-    Snapshots,
     StateSnapshot,
+    StepSnapshots,
     admission_record,
     answer_record,
     due_record,
@@ -38,7 +38,7 @@ class RecoveryServer:
         self._group = context.group
         self._models = context.models
         self._division = context.division
-        self._snapshots = Snapshots(context.ranks.board)
+        self._snapshots = StepSnapshots(context.ranks.board)
         self._fingerprint_at_first_use: tuple[Position, str] | None = None
         self.applicant: Applicant | None = None
         self.is_admitting = False

@@ -51,7 +51,7 @@ class StateSnapshot(NamedTuple):
     membership: GroupMembership | None = None
 
 
-class Snapshots:
+class StepSnapshots:
     """Stores snapshots on the board. They are either kept for an evaluation, or sent to a process that deletes them."""
 
     def __init__(self, board: Board) -> None:
