@@ -197,7 +197,7 @@ class MethodConfig(Config):
 def _methods_with_option(config: type[MethodConfig], key: str) -> set[str]:
     """Return the names of the built-in methods whose options derive from `config` and include `key`."""
     names = {name for subclass in config.__subclasses__() for name in _methods_with_option(subclass, key)}
-    if config.__module__.startswith("gosgd.") and {key, "method"} <= config.model_fields.keys():
+    if config.__module__.startswith("gosgd.gossip.") and {key, "method"} <= config.model_fields.keys():
         names.add(config.model_fields["method"].default)
     return names
 

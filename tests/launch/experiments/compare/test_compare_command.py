@@ -474,7 +474,7 @@ def test_neither_a_second_call_nor_an_edit_gives_a_mixed_verdict(capfd):
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("simulate=null", "add --hosts 8 --bandwidth 1Gbit/s --step-time 1s"),
+        ("simulate=null", "or --hosts 8 --bandwidth 1Gbit/s --step-time 1s"),
         ("simulate=null --bandwidth 1Gbit/s", "got no step time"),
         ("--workers 1", "add --workers 8"),
         ("--seeds 0", "--seeds: got 0"),
