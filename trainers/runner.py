@@ -90,7 +90,8 @@ class Runner:
         """Return the message for an error that a restart would not cure, or None for any other error."""
         if self._context.run.loop is not None:
             return f"{error}{calling_line(error)}" if isinstance(error, UserError) else None
-        has_stepped = self.loop is not None and self.loop.state.iterations > 0
+        exchange = None if self.loop is None else self.loop.exchange
+        has_stepped = exchange is not None and exchange.counter.process_steps > 0
         is_mistake = is_user_error(error) and (isinstance(error, ConfigError) or not has_stepped)
         return format_user_error(error) if is_mistake else None
 

@@ -25,6 +25,7 @@ from gosgd.trainers.local_step.task_batches import step_count
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.runner import Runner
 from gosgd.trainers.solo import SoloTrainer
+from gosgd.utils.errors import UserError
 
 CONFIG = """
 name: small
@@ -222,6 +223,37 @@ def test_gradients_are_clipped_per_layer(tmp_path):
     moved = [(new.detach() - old).square().sum() for new, old in zip(model.parameters(), before, strict=True)]
     for weight, bias in (moved[:2], moved[2:]):
         assert float((weight + bias).sqrt()) == pytest.approx(0.05, rel=1e-4)
+
+
+REPLACES_ITS_BIAS = """
+from torch import nn
+
+
+class Net(nn.Linear):
+    def __init__(self):
+        super().__init__(64, 10)
+
+    def forward(self, inputs):
+        if self.training:
+            self.bias = nn.Parameter(self.bias.detach().clone())
+        return super().forward(inputs.flatten(1))
+"""
+
+
+def test_a_mistake_that_the_first_exchange_finds_is_not_worth_a_restart(tmp_path, monkeypatch):
+    (tmp_path / "replaces_its_bias.py").write_text(REPLACES_ITS_BIAS)
+    monkeypatch.syspath_prepend(str(tmp_path))
+    (tmp_path / "small.yaml").write_text(CONFIG)
+    overrides = ["model={name: 'replaces_its_bias:Net'}", "exchange={method: none}"]
+    loaded = load(tmp_path / "small.yaml", overrides, RunConfig)
+    directory, job = RunDirectory(tmp_path / "run"), Job.from_environment()
+    directory.prepare(loaded, workers=1)
+    runner = Runner(loaded.config, directory, job)
+    with pytest.raises(UserError) as raised:
+        runner.work()
+    job.abort()
+    directory.release()
+    assert "'bias' was replaced" in (runner.describe_mistake(raised.value) or "")
 
 
 def test_epochs_are_converted_to_optimizer_steps(tmp_path):
