@@ -25,6 +25,7 @@ from gosgd.trainers.local_step.task_batches import step_count
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.runner import Runner
 from gosgd.trainers.solo import SoloTrainer
+from gosgd.trainers.tasks import Classification
 from gosgd.utils.errors import UserError
 
 CONFIG = """
@@ -223,6 +224,19 @@ def test_gradients_are_clipped_per_layer(tmp_path):
     moved = [(new.detach() - old).square().sum() for new, old in zip(model.parameters(), before, strict=True)]
     for weight, bias in (moved[:2], moved[2:]):
         assert float((weight + bias).sqrt()) == pytest.approx(0.05, rel=1e-4)
+
+
+class CountsRareLabels(Classification):
+    def metrics(self, outputs, batch):
+        return {"rare": batch[1].sum()} if batch[1].any() else {}
+
+
+def test_a_sum_that_the_task_omits_for_some_batches_is_divided_by_all_samples(tmp_path):
+    batches, device = fixed(torch.zeros(4, 6), torch.tensor([0, 0, 0, 1]), 2), torch.device("cpu")
+    trainer = SoloTrainer(run_of(tmp_path), nn.Linear(6, 2), batches, device, task=CountsRareLabels())
+    trainer.step_at(0)
+    trainer.step_at(1)
+    assert trainer.state.figures()["rare"] == 1 / 4
 
 
 REPLACES_ITS_BIAS = """

@@ -54,6 +54,11 @@ class TrainerState(TrainingState):
     def shared_objects(self) -> list[Any]:
         return [self._scaler]
 
+    def _plain_sums(self) -> dict[str, tuple[float, float]]:
+        """A sum that the task omits for some batches is 0 for them, as in an evaluation."""
+        sums = super()._plain_sums()
+        return {name: (total, sums["loss"][1]) for name, (total, _) in sums.items()}
+
     def _describe(self, means: dict[str, float]) -> dict[str, Any]:
         if not means:
             return {}
@@ -82,7 +87,7 @@ class TrainerState(TrainingState):
         state = super()._process_state()
         if sums := self._plain_sums():
             names, count = [name for name in sums if name not in self._penalty_names], sums["loss"][1]
-            totals = [sums[name][0] * (count / (sums[name][1] or 1)) for name in (*names, *self._penalty_names)]
+            totals = [sums[name][0] for name in (*names, *self._penalty_names)]
             state["unlogged_metrics"] = {
                 "steps": self.averaged_steps,
                 "names": names,
@@ -94,7 +99,7 @@ class TrainerState(TrainingState):
         count, *totals = sums.tolist()
         if len(totals) == len(names) + len(self.regularizers):  # a resumed run may have other regularizers
             named_totals = zip([*names, *self._penalty_names], totals, strict=True)
-            self._restore_sums(steps, {name: (total, count) for name, total in named_totals})
+            self._restore_sums(steps, {name: (total, round(count)) for name, total in named_totals})
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
         self._unfrozen_layers.match(state["optimizer"])

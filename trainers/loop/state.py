@@ -84,8 +84,8 @@ class LoopTrainingState(TrainingState):
         to_tree(self.state_dict())  # reject what cannot be saved now, and not at the first checkpoint
 
     def add_sums(self, totals: Mapping[str, Any], count: Any) -> None:
-        for name in totals if tuple(totals) not in self._sums else ():
-            if LOGGED_BY_WORKER.fullmatch(name):
+        for name in totals:
+            if name not in self._sums and LOGGED_BY_WORKER.fullmatch(name):
                 raise UserError(f"worker.log: got {name!r}, expected a name that gosgd does not log itself; rename it")
         scalars = {name: as_scalar("worker.log", name, value) for name, value in totals.items()}
         super().add_sums(scalars, count if isinstance(count, int) else as_scalar("worker.log_sums", "count", count))

@@ -4,10 +4,8 @@ import contextlib
 import copy
 import io
 import logging
-import operator
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import repeat
 from typing import Any, Protocol
 
 import torch
@@ -114,8 +112,8 @@ class TrainingState(ABC):
         self.balanced: BalancedSync | None = None
         self.last_metrics: dict[str, float] = {}
         self.iterations = self._logged_iterations = self._logged_samples = 0
-        # The totals and the count of the metrics that are logged together. They stay on the device until the next line.
-        self._sums: dict[tuple[str, ...], list[Any]] = {}
+        # The total and the count of each metric. They stay on the device until the next line.
+        self._sums: dict[str, tuple[Tensor | float, Tensor | float]] = {}
 
     # ---- metrics
 
@@ -140,18 +138,16 @@ class TrainingState(ABC):
         return orthogonal_share(self.optimizers)
 
     def add_sums(self, totals: Mapping[str, Tensor | float], count: Tensor | float) -> None:
-        names, values = tuple(totals), [*totals.values(), count]
-        self._sums[names] = list(map(operator.add, self._sums.get(names, repeat(0)), values))
+        for name, total in totals.items():
+            earlier_total, earlier_count = self._sums.get(name, (0, 0))
+            self._sums[name] = earlier_total + total, earlier_count + count
 
     def _plain_sums(self) -> dict[str, tuple[float, float]]:
-        return _add_up(
-            {name: (float(total), float(count)) for name, total in zip(names, totals, strict=True)}
-            for names, (*totals, count) in self._sums.items()
-        )
+        return {name: (float(total), float(count)) for name, (total, count) in self._sums.items()}
 
     def _restore_sums(self, steps: int, sums: Mapping[str, Sequence[float]]) -> None:
         """Continue the averages of the next log line. Its throughput counts only this process's samples."""
-        self.averaged_steps, self._sums = steps, {(name,): list(pair) for name, pair in sums.items()}
+        self.averaged_steps, self._sums = steps, {name: (total, count) for name, (total, count) in sums.items()}
 
     def figures(self) -> dict[str, Any]:
         """Return the mean metrics and the count of `samples` (None if unknown) since the last call."""

@@ -241,6 +241,17 @@ def test_numpy_state_and_unlogged_metrics_survive_a_checkpoint():
     assert (memory["rewards"].tolist(), type(memory["best"])) == ([0, 1, 2], np.float32)
 
 
+def test_a_resume_between_two_log_lines_leaves_the_mean_bitwise_identical():
+    uninterrupted, resumed = state_with(Memory()), state_with(Memory())
+    uninterrupted.add_sums({"loss": 0.1, "error": 0}, 1)
+    resumed.load_state_dict(from_tree(*to_tree(uninterrupted.state_dict())))
+    for state in (uninterrupted, resumed):
+        state.add_sums({"loss": 0.2, "error": 0}, 1)
+        state.add_sums({"loss": 0.3, "error": 0}, 1)
+        state.iterations += 2
+    assert resumed.figures() == uninterrupted.figures()
+
+
 @pytest.mark.parametrize(
     ("make", "draw"),
     [
