@@ -50,7 +50,7 @@ class Trainer:
 
     def step(self) -> None:
         worker = self.worker
-        self.optimizer.zero_grad()
+        self.optimizer.zero_grad(set_to_none=True)
         for weight in worker.micro_batches():
             with worker.retry_out_of_memory():
                 self._accumulate_gradient(next(self.batches), weight)

@@ -3,6 +3,7 @@
 import json
 import signal
 import time
+from functools import partialmethod
 from itertools import count
 from pathlib import Path
 
@@ -224,6 +225,17 @@ def test_gradients_are_clipped_per_layer(tmp_path):
     moved = [(new.detach() - old).square().sum() for new, old in zip(model.parameters(), before, strict=True)]
     for weight, bias in (moved[:2], moved[2:]):
         assert float((weight + bias).sqrt()) == pytest.approx(0.05, rel=1e-4)
+
+
+def test_gradients_are_set_to_none_whatever_the_default_of_a_custom_optimizer(tmp_path, monkeypatch):
+    """With a zero gradient, momentum and weight decay would move a layer that a step does not use."""
+    monkeypatch.setattr(torch.optim.SGD, "zero_grad", partialmethod(torch.optim.SGD.zero_grad, set_to_none=False))
+    model, batches = nn.Linear(6, 2), fixed(torch.zeros(2, 6), torch.tensor([0, 1]), 2)
+    model.unused = nn.Parameter(torch.ones(1))
+    trainer = SoloTrainer(run_of(tmp_path), model, batches, torch.device("cpu"))
+    model.unused.grad = torch.ones(1)
+    trainer.step_at(0)
+    assert model.unused.grad is None
 
 
 class CountsRareLabels(Classification):
