@@ -1,4 +1,4 @@
-"""Puts a worker together: its clock, exchange, process groups and services."""
+"""Puts a worker together: its clock, exchange, process groups and the options of its services."""
 
 import contextlib
 import dataclasses
@@ -12,9 +12,8 @@ import torch.distributed as dist
 from torch import nn
 
 from gosgd import gossip
-from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.parameter_server import snapshots
-from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard, create_replica_group, create_subgroups
@@ -29,10 +28,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.shared_batches import RESTARTS_PER_JOB
 from gosgd.trainers.simulation import create_clock
 from gosgd.trainers.torch_settings.profiling import StepProfiler
-from gosgd.trainers.worker.evaluator import Evaluator
 from gosgd.trainers.worker.options import WorkerOptions
-from gosgd.trainers.worker.services import WorkerServices
-from gosgd.trainers.worker.training_state import TrainingState
 
 _log = logging.getLogger("gosgd")
 _MASKS_ALL_LAYOUTS_SINCE = 13
@@ -42,14 +38,14 @@ _FOLLOWER_TIMEOUT = timedelta(days=20)
 
 
 class WorkerAssembly:
-    """Builds the clock, the exchange and the DDP group for one process's model, and later the worker's services.
+    """Builds the clock, the exchange and the DDP group for one process's model.
 
     Attributes:
         exchange: None in a follower, which is any process of a `train.replicate` worker except the first.
         replication: the worker's DDP group, or None without `train.replicate`.
         shard: this process's position in the worker's DDP or FSDP2 group.
-        sampler_id: the rank and a number to mix into seeds, so that each restart of a worker draws a new sample order.
-            A follower must get that number from the first process.
+        generation: a number to mix into seeds, so that each restart of a worker draws a new sample order. A follower
+            must get it from the first process.
         writers: the processes that write the worker's files: all of them with FSDP2, and otherwise only the first.
         overlap: registers an optimizer; see `Exchange.overlap`.
     """
@@ -64,14 +60,12 @@ class WorkerAssembly:
         regularizers: Sequence[Regularizer],
         batch_size: int,
     ) -> None:
-        self._model = model
-        self._directory = directory
         if directory.first_version() < _MASKS_ALL_LAYOUTS_SINCE:
             for regularizer in regularizers:
                 regularizer.mask_only_features_last()
-        self.exchange: gossip.Exchange | None
+        self.exchange: Exchange | None
         self.replication: Replication | None = None
-        self.sampler_id, self.writers = WorkerId(job.rank, 0), ShardWriters()
+        self.generation, self.writers = 0, ShardWriters()
         is_follower = run.train.replicate > 1 and job.shard is not None and job.shard.index > 0
         if not is_follower:
             job = dataclasses.replace(job, clock=create_clock(run, job, device, batch_size))
@@ -86,10 +80,10 @@ class WorkerAssembly:
             self.flat, self.overlap = self.replication.flat, self.replication.overlap
             self.exchange, self.shard = self.replication.exchange, self.replication.shard
         if self.exchange is not None:
-            self._prepare_exchange(run, self.exchange)
+            self._prepare_exchange(run, directory, model, self.exchange)
 
-    def _prepare_exchange(self, run: RunConfig, exchange: gossip.Exchange) -> None:
-        directory, job = self._directory, exchange.job
+    def _prepare_exchange(self, run: RunConfig, directory: RunDirectory, model: nn.Module, exchange: Exchange) -> None:
+        job = exchange.job
         exchange.hooks.defer_start()  # until the checkpoint is restored
         snapshots.replace_fingerprint(directory.snapshots, exchange.flat.earlier_fingerprint, exchange.flat.fingerprint)
         exchange.resumption.server_folder = directory.snapshots
@@ -104,21 +98,14 @@ class WorkerAssembly:
                 )
         exchange.show = directory.add_notice
         exchange.snapshots.publish_regularly(False)  # only when the evaluating worker needs them
-        load_initial_personal_layers(run, self._model, exchange.flat, job.rank)
+        load_initial_personal_layers(run, model, exchange.flat, job.rank)
         shard = job.shard or Shard()  # the exchange sees a worker's FSDP2 processes, but not its followers
         # The restart counts of FSDP2 processes can differ if the worker was killed during start-up.
         (generation,) = shard.agree(exchange.me.generation)
         if generation:
-            self.sampler_id = WorkerId(job.rank, generation + max(0, directory.job_number()) * RESTARTS_PER_JOB)
+            self.generation = generation + max(0, directory.job_number()) * RESTARTS_PER_JOB
         if shard.count > 1:
             self.writers = ShardWriters(shard, job.store(f"files-{shard.start}", own_replica=True))
-
-    def create_services(
-        self, run: RunConfig, state: TrainingState, evaluator: Evaluator, resume: bool
-    ) -> WorkerServices:
-        assert self.exchange is not None, "a follower has no services"
-        settings = worker_options(run, self._directory)
-        return WorkerServices(settings, self._directory, self.exchange, state, evaluator, self.writers, resume)
 
 
 def build_replication(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:

@@ -20,7 +20,7 @@ from gosgd.trainers.worker.evaluator import Evaluator
 from gosgd.trainers.worker.replicated_state import ReplicatedState
 from gosgd.trainers.worker.services import WorkerServices
 from gosgd.trainers.worker.training_state import TrainingState
-from gosgd.trainers.worker_assembly import WorkerAssembly, create_profiler
+from gosgd.trainers.worker_assembly import WorkerAssembly, create_profiler, worker_options
 
 
 class LoopStopped(BaseException):
@@ -91,7 +91,7 @@ class AttachedLoop:
     def _start_batches(self) -> None:
         """Seed this process and its batches."""
         context, run, state = self._context, self._context.run, self.state
-        generation = self._assembly.sampler_id.generation
+        generation = self._assembly.generation
         if self._replication is not None:
             generation = self._replication.share(generation)
         seed_process(run.seed, context.job.rank, generation, state.shard.index)
@@ -109,9 +109,11 @@ class AttachedLoop:
 
     def _start_services(self, run: RunConfig) -> WorkerServices:
         assert self.exchange is not None and self.evaluator is not None
-        self.evaluator.connect(self.exchange, self._assembly.writers)
+        directory, writers, resume = self._context.directory, self._assembly.writers, self._context.resume
+        self.evaluator.connect(self.exchange, writers)
         self.state.model_metadata = self.evaluator.model_metadata
-        return self._assembly.create_services(run, self.state, self.evaluator, self._context.resume)
+        options = worker_options(run, directory)
+        return WorkerServices(options, directory, self.exchange, self.state, self.evaluator, writers, resume)
 
     # ---- steps
 

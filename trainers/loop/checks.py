@@ -3,7 +3,6 @@
 import contextlib
 import logging
 from collections.abc import Iterator, Sequence
-from typing import cast
 
 from torch import nn
 
@@ -12,7 +11,6 @@ from gosgd.gossip.runtime.lifecycle.resume_request import request_resume
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.loop.batch_checks import GradientComparison
-from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.learning_rate_checks import CollapseWatch, RateComparison, check_epoch_schedulers
 from gosgd.trainers.loop.restart_checks import OwnLoaders
@@ -37,7 +35,7 @@ class LoopChecks:
         modules: Sequence[nn.Module],
     ) -> None:
         run, job = context.run, context.job
-        self._exchange, self._state, self._batches = exchange, state, cast(Sequence[LoopBatches], context.batches)
+        self._exchange, self._state, self._batches = exchange, state, state.batches
         self._progress, self._modules, self._checks = context.progress, modules, job.checks
         self._resume_checks = Checks(job.checks.allowed)  # which raise at once: a checkpoint would store the mistake
         self._own_loaders: OwnLoaders | None = None

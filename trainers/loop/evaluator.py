@@ -97,11 +97,11 @@ class LoopEvaluator(Evaluator):
         self._device, batches, run = context.device, cast(Sequence[LoopBatches], context.batches), context.run
         batch_size = batches[0].batch_size // run.train.replicate if batches else 0
         self._data = None if data is None else EvalData(data, batch_size or None, context.device)
-        self.has_partition = has_partition = any(one.is_partitioned for one in batches)
+        self.has_partition = any(one.is_partitioned for one in batches)
         self.model_metadata = {MODULE_NAMES: ".".join(names)}
         if evaluate is not None:
             self.is_pretrained = run.train.init_from is not None
-            self.evaluates_local_models = has_partition if run.run.eval_local is None else run.run.eval_local
+            self.evaluates_local_models = self.has_partition if run.run.eval_local is None else run.run.eval_local
         elif run.train.monitor or run.run.eval_local:
             raise UserError(
                 f"got {'train.monitor' if run.train.monitor else 'run.eval_local'} for a loop that does not evaluate,"

@@ -59,6 +59,7 @@ class LoopTrainingState(TrainingState):
         inputs, first_rates: tell whether the loop's own data or schedule begins again after a resume.
     """
 
+    batches: Sequence[LoopBatches]
     divergence_advice = "lower the learning rate or clip the gradients"
     loading_advice = "raise loader_workers of worker.batches, or num_workers of its DataLoader"
     has_user_state = True
@@ -74,7 +75,7 @@ class LoopTrainingState(TrainingState):
         device: torch.device,
     ) -> None:
         super().__init__(model, regularizers, optimizers.all, batches, device)
-        self.loop_optimizers, self.objects, self._batches, self._progress = optimizers, objects, batches, progress
+        self.loop_optimizers, self.objects, self._progress = optimizers, objects, progress
         self.is_restored = False
         self.inputs, self.first_rates = InputWatch(), FirstValue()
         self.suspicions = Suspicions()
@@ -109,21 +110,21 @@ class LoopTrainingState(TrainingState):
             "optimizer": encode(self.loop_optimizers.state_dict()),
             "last_position": self._progress.last_position,
             "epoch_steps": self.epoch_steps,
-            "batches": [dict(batches.stream.state_dict()) for batches in self._batches],
-            "partitions": [batches.partitioning for batches in self._batches],
+            "batches": [dict(batches.stream.state_dict()) for batches in self.batches],
+            "partitions": [batches.partitioning for batches in self.batches],
         } | self._process_state()
 
     def _process_state(self) -> dict[str, Any]:
         return super()._process_state() | {
             "state": {name: encode(value.state_dict()) for name, value in self._own_objects().items()},
             "schedulers": self.own_schedulers.state_dict(),
-            "loaders": [_loader_state(batches.position) for batches in self._batches],
+            "loaders": [_loader_state(batches.position) for batches in self.batches],
             "unlogged_metrics": (self.averaged_steps, self._plain_sums()),
         }
 
     def _own_objects(self) -> dict[str, Any]:
         """Return `state` without the loaders and streams that `batches` resumes, which must not be restored twice."""
-        resumed = [(one.loader, one.loader.dataset) for one in self._batches if one.position is not None]
+        resumed = [(one.loader, one.loader.dataset) for one in self.batches if one.position is not None]
         resumed_ids = {id(data) for pair in resumed for data in pair if isinstance(data, DataLoader | IterableDataset)}
         return {name: value for name, value in self.objects.items() if id(value) not in resumed_ids}
 
@@ -158,11 +159,11 @@ class LoopTrainingState(TrainingState):
 
     def load_after_restart(self, state: dict[str, Any], own: bool) -> None:
         if not own:  # `seek` finds the position in the data
-            state = state | {"batches": [batches.stream.state_dict() for batches in self._batches], "loaders": []}
+            state = state | {"batches": [batches.stream.state_dict() for batches in self.batches], "loaders": []}
         restore_rng = snapshot_rng(self._device)  # the same random numbers might crash the worker again
-        generations = [batches.stream.state_dict()["incarnation"] for batches in self._batches]
+        generations = [batches.stream.state_dict()["incarnation"] for batches in self.batches]
         self._continue_from(state, own)
-        for batches, generation in zip(self._batches, generations, strict=True):
+        for batches, generation in zip(self.batches, generations, strict=True):
             batches.start(generation)
         restore_rng()
 
@@ -173,7 +174,7 @@ class LoopTrainingState(TrainingState):
         self._restore_sums(0, {})
 
     def _load_loaders(self, process_state: dict[str, Any]) -> None:
-        for batches, saved in zip(self._batches, process_state.get("loaders", ()), strict=False):
+        for batches, saved in zip(self.batches, process_state.get("loaders", ()), strict=False):
             if batches.position is not None:
                 batches.position.load_state_dict(decode(saved) or {})
 
@@ -182,9 +183,9 @@ class LoopTrainingState(TrainingState):
         if self.epoch_steps and state.get("epoch_steps"):  # the job resumes at the same epoch
             completed = round(completed * self.epoch_steps / state["epoch_steps"])
         self._progress.last_position, self.is_restored = completed - 1, completed > 0
-        partitions = [batches.partitioning for batches in self._batches]
+        partitions = [batches.partitioning for batches in self.batches]
         if not state["partitions"]:  # the loop has handed its own loader to `worker.batches` since
-            for batches in self._batches:
+            for batches in self.batches:
                 position = batches.stream.position_of(completed * batches.batches_per_step)
                 position.pop("pool", None)
                 batches.stream.load_state_dict(position)
@@ -194,7 +195,7 @@ class LoopTrainingState(TrainingState):
                 f"--resume: got calls of worker.batches for {partitions}, expected {state['partitions']} as in the"
                 " checkpoint; restore the original settings, or start a new run with train.init_from"
             )
-        for batches, position in zip(self._batches, state["batches"], strict=True):
+        for batches, position in zip(self.batches, state["batches"], strict=True):
             batches.stream.load_state_dict(position)
 
 

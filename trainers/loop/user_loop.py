@@ -120,7 +120,7 @@ class UserLoop(AttachedLoop):
         if context.directory.first_version() >= _CHECKS_PRECISION_SINCE:
             check_optimizer_precision(self._optimizers.all, context.job.checks)
         state_class = LoopTrainingState if run.train.replicate == 1 else ReplicatedLoopState
-        self._batches = batches = cast(Sequence[LoopBatches], context.batches)
+        batches = cast(Sequence[LoopBatches], context.batches)
         state = state_class(model, regularizers, self._optimizers, objects, batches, context.progress, context.device)
         super().__init__(context, state, None)
         self._parameter_groups = 0
@@ -247,7 +247,7 @@ class UserLoop(AttachedLoop):
     def begin_iteration(self, position: int) -> None:
         super().begin_iteration(position)
         self._find_untrained()
-        for batches in self._batches:
+        for batches in self.state.batches:
             batches.drawn_in_step = 0
         self._iteration_checks.enter_context(self._checks.iteration())
 
@@ -290,7 +290,7 @@ class UserLoop(AttachedLoop):
                 samples_per_step=self.state.samples_per_step,
                 steps_per_epoch=context.batches[0].steps_per_epoch if is_counted else None,
                 reads_world_size=progress.uses_world_size,
-                can_multiply_batches=bool(context.batches) and all(one.position is None for one in self._batches),
+                can_multiply_batches=bool(context.batches) and all(one.position is None for one in self.state.batches),
                 uses_epochs=progress.uses_epochs,
                 untrained_modules=list(untrained_modules(self.state.bare_model, self._optimizers.all)),
                 uses_micro_batches=progress.uses_micro_batches,
@@ -319,7 +319,7 @@ class UserLoop(AttachedLoop):
         )
 
     def _run_evaluation(self, evaluate: Callable[..., Any], step: int, *batch: Any) -> Any:
-        samples, progress = [one.samples for one in self._batches], self._context.progress
+        samples, progress = [one.samples for one in self.state.batches], self._context.progress
         self._is_evaluating = True
         called: set[str] = set()
         with contextlib.ExitStack() as checks:
@@ -334,7 +334,7 @@ class UserLoop(AttachedLoop):
         for name in called if step not in self._checked_evaluations else ():
             self._checked_evaluations.add(step)
             self._check_local_module(name)
-        if [one.samples for one in self._batches] != samples:
+        if [one.samples for one in self.state.batches] != samples:
             raise UserError(
                 "evaluate: got batches from worker.batches, expected a DataLoader, which repeats its samples"
             )

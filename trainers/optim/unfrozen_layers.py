@@ -39,11 +39,10 @@ class UnfrozenLayers:
         if self._absent:  # `balanced_sync` loads a peer's state directly into the optimizer
             optimizer.register_load_state_dict_pre_hook(lambda _, state: self.match(state))
 
-    def add_new(self) -> bool:
-        """Add the parameters that have received their first gradient. Return whether there were any."""
+    def add_new(self) -> None:
+        """Add the parameters that have received their first gradient."""
         if names := [name for name, parameter in self._absent.items() if parameter.grad is not None]:
             self._add(names)
-        return bool(names)
 
     def match(self, state: dict[str, Any]) -> None:
         """Replace the added groups with those in an optimizer's state dict, so that it can be loaded."""
