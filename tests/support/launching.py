@@ -88,6 +88,16 @@ class Failing(nn.Linear):
         return super().forward(x)
 
 
+class FailingLater(Failing):
+    """Fails three steps later after its restart, because the same error at the same step would end the job."""
+
+    def forward(self, x):
+        if self.training and not self.calls:
+            self.at += 3 * os.path.exists("has_failed")
+            open("has_failed", "w").close()
+        return super().forward(x)
+
+
 class InStep(torch.optim.SGD):
     """In its first steps, each of two workers waits until the other has reached the same step."""
 

@@ -101,7 +101,7 @@ def test_a_stuck_worker_ends_after_the_grace_period_when_its_supervisor_is_kille
 
 @pytest.mark.slow
 def test_exceeding_restart_limit_fails_job_with_worker_exception(job, capsys):
-    failing = "model={name: 'parts:Failing', how: bug, at: 1}"
+    failing = "model={name: 'parts:FailingLater', how: bug, at: 1}"
     assert main(["train", "own.yaml", failing, "run.restarts=1", "--workers", "1", run_dir(job)]) == 1
     *shown, last = capsys.readouterr().err.splitlines()
     assert any(re.fullmatch(r"worker 0 \| RuntimeError: got points,", line) for line in shown)
