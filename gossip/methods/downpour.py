@@ -103,7 +103,6 @@ class Downpour(ServerBased):
         self._may_have_marker = True
         self._push_count = self._fetch_count = 0
         self._backend: GpuBackend | None = None
-        self.loads.adopts_overwrites = True
 
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh or steps % self.options.n_fetch == 0)
@@ -137,10 +136,9 @@ class Downpour(ServerBased):
         self.client.finish_flush(wait=False)
         push_due = self.steps % self.options.n_push == 0
         fetch_due = self.steps % self.options.n_fetch == 0
-        if push_due or fetch_due:
-            if not self._may_send():  # a fetch would hide NaN weights, but leave NaNs in the unpushed update
-                return
-            self.loads.settle_overwrites()
+        # Check for divergence before fetches too: a fetch would hide NaN weights but leave NaNs in the unpushed update.
+        if (push_due or fetch_due) and not self._may_send():
+            return
         if push_due and not fetch_due and self._can_push_in_background():
             self._start_push()
         elif push_due:

@@ -14,7 +14,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.optimizer_hooks import outside_graphs
 from gosgd.gossip.weights.sharded_replicas import local_part
 from gosgd.gossip.weights.tensor_pieces import checksum
-from gosgd.gossip.weights.weight_jumps import JumpDetector, Jumps
+from gosgd.gossip.weights.weight_jumps import JumpDetector
 
 _log = logging.getLogger("gosgd")
 _MAX_CONSECUTIVE_LOADS = 2
@@ -38,7 +38,7 @@ class LoadWatch:
 
     def __init__(self, flat: FlatParameters, rank: int, watches_first_step: bool = True) -> None:
         self._flat, self._rank = flat, rank
-        self.jumps = JumpDetector(flat)
+        self._jumps = JumpDetector(flat)
         self._overlooks_step = not watches_first_step  # in which layers such as ActNorm initialize themselves
         self.loads: dict[int, bool] = {}
         self.saved_loads: dict[int, bool] | None = None
@@ -74,7 +74,7 @@ class LoadWatch:
     def before_load(self, values: Mapping[int, Any]) -> None:
         if self._flat.is_replaced:
             return
-        self.jumps.observe()
+        self._jumps.observe()
         self._added_checksums = self._added_checksums or self._checksum_added_tensors()
         for index, value in values.items():
             if index >= len(self._flat.parameters) and isinstance(value, Tensor):
@@ -99,11 +99,11 @@ class LoadWatch:
         return {name: int(checksum(tensor)) for name, tensor in self.added_tensors().items()}
 
     def _has_moved(self, index: int) -> bool:
-        return index < len(self.jumps.change) and bool(self.jumps.change[index].any())
+        return index < len(self._jumps.change) and bool(self._jumps.change[index].any())
 
     def observe(self) -> None:
         """Examine the script's changes. Weights that it has put back, as after the evaluation of an EMA, are none."""
-        self.jumps.observe()
+        self._jumps.observe()
         for index, before in self._checksums.items():
             after = int(self._buffer_checksums[index]) if index in self._buffer_checksums else self._checksum(index)
             has_changed = self._has_moved(index) or (index not in self._disturbed and before != after)
@@ -115,7 +115,7 @@ class LoadWatch:
 
     def skip(self) -> None:
         """Call this after the optimizer or the exchange has changed the weights."""
-        self.jumps.skip()
+        self._jumps.skip()
         self._versions = [tensor.whole._version for tensor in self._flat.tensors[: len(self._flat.parameters)]]
 
     @property
@@ -133,7 +133,7 @@ class LoadWatch:
         loads, self.loads = self.loads, {}
         if is_last:
             loads = dict.fromkeys(self._loaded_in_step, True) | loads
-        self.jumps.forget(loads)
+        self._jumps.forget(loads)
         saved_loads, self.saved_loads = self.saved_loads, None
         return loads if saved_loads is None else saved_loads
 
@@ -148,15 +148,15 @@ class LoadWatch:
         self._possible_habits -= single_loads
         return bool(single_loads)
 
-    def end_step(self, is_last: bool) -> Jumps:
+    def end_step(self, is_last: bool) -> list[int]:
         """Return the parameters that the script has recently changed abruptly without loading them."""
         self._streaks = Counter({index: self._streaks[index] + 1 for index in self._loaded_in_step})
         self._loaded_in_step = set()
         self._remove_update_hook()
         if self._overlooks_step:
             self._overlooks_step = False
-            self.jumps.forget(range(len(self.jumps.change)))
-        return self.jumps.end_step(is_last)
+            self._jumps.forget(range(len(self._jumps.change)))
+        return self._jumps.end_step(is_last)
 
     def warn(self, event: str) -> None:
         if not self._has_warned:

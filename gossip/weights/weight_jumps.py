@@ -15,12 +15,9 @@ _MIN_JUMP = 0.05
 _MIN_GROWTH = 10
 """As a multiple of the script's change in the previous step."""
 
-type Jumps = dict[int, bool]
-"""For each parameter that the script has changed in a step with a jump, by index, whether it has jumped itself."""
-
 
 class JumpDetector:
-    """Follows a sample of each parameter, because writes through `.data` leave no other trace.
+    """Follows a sample of each parameter, because writes through `.data` leave no other trace. It never syncs a GPU.
 
     Attributes:
         change: what the script has added to the samples in this step, shape [parameters, sample size].
@@ -37,7 +34,7 @@ class JumpDetector:
         self.change = flat.vector.new_zeros(len(indices), _SAMPLE_SIZE)
         self.skip()
         self._history = [(self._sample, self.change)] * 2
-        self._jumps = flat.vector.new_zeros(2, len(indices), dtype=torch.float32)  # counts jumps, and other changes
+        self._jumps = flat.vector.new_zeros(len(indices), dtype=torch.float32)
         self._any_jump: AsyncRms | None = None
 
     def skip(self) -> None:
@@ -59,35 +56,21 @@ class JumpDetector:
     def _read(self) -> Tensor:
         return self._vector.index_select(0, self._indices).view(-1, _SAMPLE_SIZE)
 
-    def end_step(self, is_last: bool) -> Jumps:
-        """Return recent jumps. They come late, because steps are examined in batches and without waiting for a GPU."""
+    def end_step(self, is_last: bool) -> list[int]:
+        """Return the indices of the parameters that have jumped. Steps are examined in batches, so this comes late."""
         self._history.append((self._sample, self.change))
         self.change = self._earlier_change = torch.zeros_like(self.change)
         if is_last:
             self._history.append((self._sample, self.change))
         if is_last or len(self._history) >= _BATCH_STEPS:
             self._examine_history()
-        return self._take_jumps(waits=is_last)
-
-    def examine_now(self) -> Jumps:
-        """Return all jumps up to the last `end_step`. Without the next step, the start of a habit counts as one."""
-        if torch.stack([change for _, change in self._history[2:]] or [self.change]).any():
-            recent, no_change = self._history[-3:], torch.zeros_like(self.change)
-            self._history.append((self._sample, no_change))
-            self._examine_history()
-            self._history = recent
-        if jumps := self._take_jumps(waits=True):
-            del self._history[:-2]  # so that the last step is not examined again
-        return jumps
-
-    def _take_jumps(self, waits: bool) -> Jumps:
-        if self._any_jump is None or not (waits or self._any_jump.ready()):
-            return {}
+        if self._any_jump is None or not (is_last or self._any_jump.ready()):
+            return []
         has_jumped, self._any_jump = self._any_jump.read(), None
         if not has_jumped:
-            return {}
+            return []
         jumps, self._jumps = self._jumps, torch.zeros_like(self._jumps)
-        return {index: bool(jumped) for index, (jumped, changed) in enumerate(jumps.T.tolist()) if changed}
+        return jumps.nonzero().flatten().tolist()
 
     def _examine_history(self) -> None:
         samples, changes = (torch.stack(column).float() for column in zip(*self._history, strict=True))
@@ -98,6 +81,5 @@ class JumpDetector:
         # Clipping and pruning take back at most what training has just added, except when they begin.
         usual = by_training[:-2] + by_training[1:-1] + _MIN_GROWTH * before
         begins = (before == 0) & (after > 0)
-        jumped = (now > usual + _MIN_JUMP * samples[1:-2].norm(dim=2)) & ~begins
-        self._jumps += torch.stack([jumped, (now > 0) & jumped.any(dim=1, keepdim=True)]).sum(dim=1)
-        self._any_jump = AsyncRms(self._jumps[0], event_recorder(self._jumps))
+        self._jumps += ((now > usual + _MIN_JUMP * samples[1:-2].norm(dim=2)) & ~begins).sum(0)
+        self._any_jump = AsyncRms(self._jumps, event_recorder(self._jumps))

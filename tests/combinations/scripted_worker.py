@@ -95,10 +95,6 @@ class ScriptedWorker:
     def reset(self):
         self.model.head.weight.data.zero_()
 
-    def overwrite(self, weights):
-        for name, parameter in self.model.named_parameters():
-            parameter.data.copy_(torch.as_tensor(weights[name]))
-
     def clip(self):
         self.model.head.weight.data.clamp_(-0.5, 0.5)
 

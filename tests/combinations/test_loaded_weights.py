@@ -84,7 +84,7 @@ def test_loaded_weights_stay_loaded(start, subtests, name, load, workers):
 
 KEEP_RESETS = {
     **dict.fromkeys(["persyn", "streamed_persyn", "streamed_matrix", "tracking", "scaffold"], 1e-5),
-    **dict.fromkeys(["downpour", "downpour_sum", "ring_float16", "ring_int8", "ring_modulo"], 1e-5),
+    **dict.fromkeys(["ring_float16", "ring_int8", "ring_modulo"], 1e-5),
     # The reset is compressed like an update, and is about 20 times as large.
     **{"persyn_bfloat16": 1e-3, "persyn_int8": 2e-3, "persyn_int2": 0.3, "overlapped_modulo": 0.03},
 }
@@ -109,23 +109,6 @@ def test_habits_get_no_warning_and_a_reset_works_or_stops_the_job(start, name):
     error = distance(team.ask("close"), {"head.weight": 0})
     assert name in ("fedprox", "sparse_loco") or error < KEEP_RESETS.get(name, 1e-5)
     assert any(team.ask("warnings")) == (name in MAY_UNDO_RESETS)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("periods", [{}, {"n_push": 1, "n_fetch": 1}, {"n_push": 30, "n_fetch": 30}])
-@pytest.mark.in_ci("periods0")
-def test_downpour_keeps_a_roll_back_in_place_that_a_fast_worker_makes_first(start, periods):
-    team = start({"method": "downpour", **periods})
-    take_turns(team, 30, 1.0)
-    take_turns(team, 30)
-    target = take_turns(team, 1)[0]
-    target = {"head.weight": 0 * target["head.weight"], "body.weight": 1.02 * target["body.weight"]}  # one is no jump
-    for worker in team.workers:
-        worker.ask("train", 8, 0.0)
-        worker.ask("overwrite", target)
-        worker.ask("train", 30, 0.0)
-    assert distance(team.ask("close"), target) < 1e-5
-    assert not any(team.ask("warnings"))
 
 
 @pytest.mark.slow

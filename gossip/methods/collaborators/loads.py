@@ -4,7 +4,6 @@ from collections.abc import Callable
 
 from gosgd.gossip.methods.collaborators.participant import Participant
 from gosgd.gossip.weights.loaded_weights import LoadWatch
-from gosgd.gossip.weights.weight_jumps import Jumps
 
 
 class LoadHandler:
@@ -15,7 +14,6 @@ class LoadHandler:
             argument says whether training is over.
         are_kept: whether weights that all workers load during training stay loaded.
         keeps_overwrites: whether weights that all workers overwrite in place stay too, or None if that is not known.
-        adopts_overwrites: whether those count as loads. The method must call `settle_overwrites` before each exchange.
         has_outer_optimizer: whether the method moves the weights by another multiple of the mean update than 1.
         watch: notices loads, from `begin` on.
     """
@@ -24,7 +22,7 @@ class LoadHandler:
         self._exchange = exchange
         self.adopt: Callable[[dict[int, bool], bool], list[int]] | None = None
         self.keeps_overwrites: bool | None = False
-        self.are_kept, self.adopts_overwrites, self.has_outer_optimizer = True, False, False
+        self.are_kept, self.has_outer_optimizer = True, False
         self.watch: LoadWatch | None = None
 
     def begin(self) -> None:
@@ -49,28 +47,19 @@ class LoadHandler:
             self.reject(f"weights were loaded around step {exchange.steps}")
         elif unkept and (is_last or not ends_step or not rejects_loads):
             watch.warn(f"weights were loaded at step {exchange.steps}")
-        if ends_step and (jumps := watch.end_step(is_last)):
-            self._handle_jumps(jumps, is_last)
-
-    def settle_overwrites(self) -> None:
-        """Examine the steps so far at once. This waits for the device."""
-        if self.watch is not None and (jumps := self.watch.jumps.examine_now()):
-            self._handle_jumps(jumps, is_last=False)
+        if ends_step and (jumped := watch.end_step(is_last)):
+            self._report_jumps(jumped, is_last)
 
     def settle_if_new(self) -> None:
         if self.watch is not None and self.watch.has_new_loads:
             self.settle(ends_step=False)
 
-    def _handle_jumps(self, jumps: Jumps, is_last: bool) -> None:
+    def _report_jumps(self, indices: list[int], is_last: bool) -> None:
         """A parameter that no optimizer trains, such as an EMA, can only change outside the optimizer."""
         optimizers, tensors = self._exchange.added.tensors.optimizers, self._exchange.flat.tensors
         trained = {id(one) for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}
-        changed = [index for index in jumps if not trained or id(tensors[index].whole) in trained]
-        names = [tensors[index].name for index in changed if jumps[index]]
+        names = [tensors[index].name for index in indices if not trained or id(tensors[index].whole) in trained]
         if not names or self.keeps_overwrites:
-            return
-        can_adopt = self.adopts_overwrites and trained and not self._exchange.tracer.on
-        if can_adopt and self.adopt is not None and self.adopt(dict.fromkeys(changed, True), is_last):
             return
         event = f"{names[0]!r} was changed abruptly outside the optimizer"
         # Without an optimizer, the change may be the training itself. In `close`, an error would cost the whole model.
