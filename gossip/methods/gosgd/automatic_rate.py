@@ -200,6 +200,7 @@ class AutomaticRate:
         """Record the end time of a training step. Return whether the message rate was retuned."""
         counters = self._queue.counters
         self._step_ends.append(now)
+        self.pacer.count_chance()
         self._step_count += 1
         self._tuned_steps = self._tuned_steps + 1 if self._is_tuned else 0
         self._counter_history.append(self._read_counters())

@@ -64,22 +64,32 @@ class BlockStream:
         self._overdue |= new.keys() & self.due.keys()
         order = self._send_order if self.due else new  # in the stream's order, no two workers share a receiver
         # Missed pushes do not add up to a burst.
-        self.due = {block: new.get(block, 1) for block in order if block in new or block in self.due}
+        self.due = {block: count for block in order if (count := max(new.get(block, 0), self.due.get(block, 0)))}
 
-    def mark_sent(self, block: int) -> None:
+    def mark_sent(self, block: int, postponed: int = 0) -> None:
+        """Note that a block has left. It stays due for the pushes that were `postponed`."""
         del self.due[block]
+        if postponed:
+            self.due[block] = postponed
         self._overdue.discard(block)
         self._send_order.remove(block)
         self._send_order.append(block)
 
     def receivers(
-        self, block: int, choose: Chooser, ranks: Sequence[int], rank: int, limit: int, generator: random.Random
+        self,
+        block: int,
+        choose: Chooser,
+        ranks: Sequence[int],
+        rank: int,
+        limit: int,
+        generator: random.Random,
+        postponed: int = 0,
     ) -> list[int]:
-        """Return up to `limit` distinct receivers among `ranks` for a due block of worker `rank`."""
-        count = min(self.due[block], limit, len(ranks))
+        """Return up to `limit` distinct receivers among `ranks` for a due block, without the last `postponed` ones."""
+        count = min(self.due[block], limit, len(ranks)) - postponed
         # Each block is one push ahead of the previous one in the topology. A worker thus spreads its traffic over all
         # its neighbours, and two workers that are out of phase do not overload the same receiver for a whole push.
-        end = len(range(block, self._turns, self._blocks)) + block
+        end = len(range(block, self._turns, self._blocks)) + block - postponed
         if block in self._overdue:  # if it missed pushes regularly, it could reach the same neighbour every time
             end += generator.randrange(len(ranks) + 1)
         chosen: list[int] = []

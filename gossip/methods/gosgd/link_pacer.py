@@ -7,6 +7,9 @@ on the link. This includes the effect of other traffic, so workers that share a 
 Blocks that share the link all arrive late, so they leave one after another. More are in flight for round trips in
 which a transfer leaves the link idle: those of its request and of TCP's slow start do not count as time in transit.
 
+A worker sends only between steps or micro-batches, and does not know how long the next will take. It queues what the
+link can carry during a short one. The link then idles during a long one, which costs less than stale messages do.
+
 The same measurement for a single peer limits the traffic to a host whose link is slower than the others.
 """
 
@@ -14,6 +17,7 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple
 
 from gosgd.gossip.communication.queue.message import Peer
@@ -30,6 +34,10 @@ _MAX_DEPTH, _MAX_FRACTION_IN_TRANSIT = 3, 0.5
 """Limits for the transfers that overlap because of slow start: their number, and their fraction of all blocks."""
 _BACKLOG_STEPS = 1.5
 """A worker can only send between steps, so it may give a connection enough to send for this many steps."""
+_SHORT_PAUSE_QUANTILE, _MEASURED_PAUSES = 1 / 3, 48
+"""A pause between two chances to send is short if it is at this quantile of so many recent ones."""
+_BACKLOG_PAUSES = 1.2
+"""The link may get enough to send for this many short pauses. Above 1, it stays busy if all pauses are equal."""
 _SLOW_PEER_FACTOR = 4
 """A connection that is this much slower than the fastest is limited by the peer, and says nothing about our link."""
 _MEASURED_PUSHES, _MIN_MEASURED_BLOCKS = 3, 12
@@ -76,6 +84,9 @@ class LinkPacer:
         self._recent_transfers: deque[tuple[_Connection, _Transfer]] = deque(maxlen=self._window)
         self._step_s = 0.0
         self._next_departure = -math.inf
+        self._chances: deque[float] = deque(maxlen=_MEASURED_PAUSES + 1)
+        self._backlog_s = 0.0
+        self._busy_until = -math.inf
         self.blocks_sent = 0
         self.remote_blocks_sent = 0
         self.push_s: float | None = None
@@ -90,6 +101,17 @@ class LinkPacer:
         if self._clock.simulated:
             return self._clock.crosses_link(transport.me.rank, peer.member.rank)
         return not transport.same_host(transport.me, peer.member)
+
+    def count_chance(self) -> None:
+        """Note that this worker can send now, because a step or a micro-batch has ended."""
+        self._chances.append(self._clock.now())
+
+    def room(self) -> int | None:
+        """Return how many more blocks may queue for the link, or None until it is measured."""
+        if self.push_s is None:
+            return None
+        free_s = self._backlog_s - max(0.0, self._busy_until - self._clock.now())
+        return max(0, math.ceil(free_s / self.push_s * self._queue.transport.blocks))
 
     def allowed(self, peers: list[Peer]) -> list[Peer]:
         """Filter `peers` to those whose connection has room for a block. Peers on this host always have."""
@@ -120,6 +142,8 @@ class LinkPacer:
         if not self.is_remote(peer):
             return
         self.remote_blocks_sent += 1
+        link_s = blocks * (self.push_s or 0.0) / self._queue.transport.blocks
+        self._busy_until = max(self._busy_until, self._clock.now()) + link_s
         connection = self._connections.setdefault(peer, _Connection())
         # A peer that receives faster than it can send would accumulate mass.
         block_s = max(connection.block_s, peer.status.link_interval_s)
@@ -143,7 +167,7 @@ class LinkPacer:
         return _COLD_FRACTION * math.log2(max(1, windows)) * self._queue.transport.round_trip_s(peer.member)
 
     def update(self, step_s: float) -> None:
-        """Recompute the estimates from the recent transfers. `step_s` is the time until this worker can send again."""
+        """Recompute the estimates from the recent transfers. `step_s` is the mean time of this worker's steps."""
         self._step_s = step_s
         self._connections = {peer: self._connections[peer] for peer in self._queue.peers if peer in self._connections}
         if not self._recent_transfers:
@@ -161,3 +185,7 @@ class LinkPacer:
             if connection.block_s <= _SLOW_PEER_FACTOR * fastest_s
         )
         self.push_s = self._queue.transport.blocks * _busy_seconds_per_block(link_limited)
+        pauses = sorted(later - earlier for earlier, later in pairwise(self._chances))
+        short_pause_s = pauses[int(_SHORT_PAUSE_QUANTILE * len(pauses))]
+        # Within one push, no block waits behind an older copy of itself.
+        self._backlog_s = min(max(_BACKLOG_PAUSES * short_pause_s, self.push_s), _BACKLOG_STEPS * step_s)

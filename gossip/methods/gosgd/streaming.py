@@ -4,8 +4,10 @@ If a copy of the weights takes d steps to send, it arrives d steps old. Each of 
 leaves, and is only d / N steps old on arrival.
 """
 
+import math
 import random
 from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from operator import attrgetter
 from statistics import fmean
 
@@ -56,10 +58,10 @@ class StreamingPushes(PushPolicy):
             return
         local_peers, counterparts = self._split_by_host(peers, self._pacer)
         self._advance(self._host_stream, local_peers, attrgetter("planned_host_pushes"), self.intra_host_rho)
-        yield from self._send(self._job_stream, counterparts, step)
+        yield from self._send(self._job_stream, counterparts, step, link=self._pacer)
         yield from self._send(self._host_stream, local_peers, step)
 
-    due_while_idle = due  # the stream also moves on if only the peers take steps
+    due_within_step = due_while_idle = due  # the stream also moves on if only the peers take steps
 
     def _split_by_host(self, peers: list[Peer], pacer: LinkPacer) -> tuple[list[Peer], list[Peer]]:
         """Return the local peers, and a share of the remote ones: on equal hosts, those with the same local rank."""
@@ -77,20 +79,41 @@ class StreamingPushes(PushPolicy):
         rate: float = 1.0,
     ) -> None:
         statuses = [self._queue.status, *(peer.status for peer in peers)]
-        lead = self._queue.status.process_steps - fmean([status.process_steps for status in statuses])
+        steps = [status.process_steps for status in statuses]
+        # Among stragglers, a lead says nothing about whose step ends next, and would only put the streams out of phase.
+        lead = steps[0] - fmean(steps) if max(steps) - min(steps) <= 1 else 0.0
         stream.advance(fmean([*map(counter, statuses)]), per_step, lead, rate, members=tuple(peers))
 
-    def _send(self, stream: BlockStream, peers: list[Peer], step: int) -> Iterator[Push]:
+    def _send(self, stream: BlockStream, peers: list[Peer], step: int, link: LinkPacer | None = None) -> Iterator[Push]:
+        """Yield the due blocks. They share the room on a `link` evenly, and do not wait for a particular receiver."""
         if not stream.due:
             return
         available = set(self._queue.available(step))
         by_rank = {peer.member.rank: peer for peer in peers if peer in available}
         ranks, own_rank = sorted(by_rank), self._queue.transport.me.rank
         limit = max_pushes_per_step(self.rho, self._choose_peer, len(ranks))
-        for block in [*stream.due]:
-            chosen = stream.receivers(block, self._choose_peer, ranks, own_rank, limit, self._generator)
-            if not chosen or (yield from self._push_block(block, [by_rank[rank] for rank in chosen], step)):
-                stream.mark_sent(block)
+        for blocks_left, block in zip(range(len(stream.due), 0, -1), [*stream.due], strict=True):
+            postponed = 0
+            if link is not None and (room := link.room()) is not None:
+                if not room:
+                    return
+                postponed = max(0, min(stream.due[block], limit, len(ranks)) - math.ceil(room / blocks_left))
+            chosen = stream.receivers(block, self._choose_peer, ranks, own_rank, limit, self._generator, postponed)
+            receivers = [by_rank[rank] for rank in chosen]
+            if link is not None:
+                receivers = self._replace_stragglers(receivers, link.allowed([*by_rank.values()]), block)
+            if not chosen or (yield from self._push_block(block, receivers, step)):
+                stream.mark_sent(block, postponed)
+
+    def _replace_stragglers(self, chosen: list[Peer], peers: list[Peer], block: int) -> list[Peer]:
+        """Replace the receivers that have not read their last copy of a block by random peers that have."""
+        has_read = partial(self._queue.has_read, block=block)
+        stragglers = [peer for peer in chosen if not has_read(peer)]
+        if not stragglers:
+            return chosen
+        others = [peer for peer in peers if peer not in chosen and has_read(peer)]
+        substitutes = dict(zip(stragglers, self._generator.sample(others, len(others)), strict=False))
+        return [substitutes.get(peer, peer) for peer in chosen]
 
     def _push_block(self, block: int, peers: list[Peer], step: int) -> Generator[Push, None, bool]:
         """Share a block's mass evenly with those of `peers` that can receive it now. Return whether any could."""

@@ -220,6 +220,21 @@ def test_the_automatic_rate_keeps_the_links_of_stragglers_busy():
         assert cluster.transit_s() < 3
 
 
+def test_a_straggler_does_not_queue_the_messages_that_it_has_missed():
+    generator = random.Random(0)
+    cluster = Cluster("auto", 0.4).train(40, lambda rank: generator.lognormvariate(-0.25, 0.7))
+    cluster.train(60, lambda rank: generator.lognormvariate(-0.25, 0.7))
+    bursts = Counter((one.sender, one.time) for one in cluster.messages)
+    assert max(bursts.values()) * 0.4 / BLOCKS < 0.9, "the link needs less than a mean step for each burst"
+
+
+def test_blocks_for_a_receiver_that_does_not_read_go_to_other_peers():
+    cluster = Cluster("auto", 1).train(20).train(4, lambda rank: 1.0 if rank else math.inf)
+    cluster.train(20, lambda rank: 1.0 if rank else math.inf)
+    rates = [cluster.copies_per_s(rank) for rank in range(1, WORKERS)]
+    assert min(rates) > 0.9 * max(rates)
+
+
 @pytest.mark.slow
 def test_the_automatic_rate_follows_a_link_that_changes():
     cluster = Cluster("auto", 4).train(20)
