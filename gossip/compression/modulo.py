@@ -79,7 +79,7 @@ CPU_CHUNK_GROUPS = 1 << 10
 class Modulo(InPlaceCompressor):
     """Sends `bits` bits per weight, and one byte for 128 weights. The error is relative to the workers' distance."""
 
-    memory_passes = 17
+    memory_passes = 4
     block_scale = 2
     has_range = True
 
