@@ -51,7 +51,7 @@ class Trainer:
     def step(self) -> None:
         worker = self.worker
         self.optimizer.zero_grad(set_to_none=True)
-        for weight in worker.micro_batches():
+        for weight in worker.micro_batches(exchange=True):
             with worker.retry_out_of_memory():
                 self._accumulate_gradient(next(self.batches), weight)
         self.unfrozen_layers.add_new()

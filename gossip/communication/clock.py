@@ -61,6 +61,12 @@ class Clock:
     def wait_for_turn(self) -> None:
         """Hook called before touching shared memory. Simulations block here to run workers in virtual-time order."""
 
+    def end_micro_batch(self) -> None:
+        """Like `wait_for_turn`, but within a step. `begin_micro_batch` must follow."""
+
+    def begin_micro_batch(self) -> None:
+        """Hook called before the worker computes the next micro-batch of its step."""
+
     def yield_turn(self) -> None:
         """Hook that lets the other workers whose steps end at this instant of simulated time run first."""
 

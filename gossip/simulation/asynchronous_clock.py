@@ -46,10 +46,14 @@ class AsynchronousClock(SimulatedClock):
         # Messages delay the next step. To pass the turn at once would let peers act in the middle of a push or a merge.
         self._message_work_s = 0.0
         self._polling_seconds = 0.0
+        self._micro_batches = micro_batches
+        self._turns_per_step = 1  # until the worker asks for a turn between micro-batches
+        self._parts_left_s: list[float] = []  # the parts of this step that follow the worker's next turn
         self._transfers: dict[Hashable, tuple[float, float]] = {}  # start and arrival of sent and received messages
         self._sent: dict[Hashable, tuple[int | str, int]] = {}  # receiver and size of the messages in flight
         self._delays: dict[Hashable, tuple[float, float]] = {}  # of sent messages, before and after their transfer
         self.on_interrupt: Callable[[], None] = lambda: None
+        self.before_micro_batch: Callable[[], None] = lambda: None  # called after an exchange within a step
 
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
         self._worker_id = me.rank, me.generation
@@ -108,13 +112,30 @@ class AsynchronousClock(SimulatedClock):
         self._now, self._message_work_s = self.now(), 0.0
         start = self._now + self._cluster.broadcast_seconds(self._broadcast_bytes)
         self._broadcast_bytes = 0
-        end = start + self._step_seconds(self._job.rank, step)
-        self.recorder.simulate_compute(start, end)
+        seconds = self._step_seconds(self._job.rank, step)
+        self.recorder.simulate_compute(start, start + seconds)
+        self._parts_left_s = [seconds / self._turns_per_step] * self._turns_per_step
+        self._compute_until(start + self._parts_left_s.pop())
+
+    def _compute_until(self, end: float) -> None:
         self._acquire_turn().wait_until(self._worker_id, end)
+        self._message_work_s = 0.0
         self._pass_turn()
+
+    def end_micro_batch(self) -> None:
+        self._turns_per_step = self._micro_batches
+        self._acquire_turn()
+
+    def begin_micro_batch(self) -> None:
+        if self._parts_left_s:
+            self.before_micro_batch()
+            self._compute_until(self.now() + self._parts_left_s.pop())
 
     def wait_for_turn(self) -> None:
         self._acquire_turn()
+        while self._parts_left_s:  # the rest of the step has no exchange between its micro-batches
+            self._compute_until(self.now() + self._parts_left_s.pop())
+            self._acquire_turn()
 
     def is_due(self, worker: tuple[int, int]) -> bool:
         return self._queue is not None and self._queue.is_due(worker)

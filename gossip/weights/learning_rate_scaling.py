@@ -67,7 +67,7 @@ class LearningRateScaling:
         self._hooks: list[RemovableHandle] = []
         self._discovery_hook: RemovableHandle | None = None
         self._captured = CapturedScaling(flat) if flat is not None and flat.vector.is_cuda else None
-        self._in_step = False
+        self.is_in_step = False
         self._disabled = False
         self.optimizers: WeakSet[Optimizer] = WeakSet()
         self.applied = 1.0
@@ -98,7 +98,7 @@ class LearningRateScaling:
         parameter_ids = set(map(id, parameters))
 
         def attach_if_updates_model(optimizer: Optimizer, *_: Any) -> None:
-            if self._in_step:  # this is an inner optimizer, and its wrapper's learning rate is already scaled
+            if self.is_in_step:  # this is an inner optimizer, and its wrapper's learning rate is already scaled
                 return
             if any(id(tensor) in parameter_ids for group in optimizer.param_groups for tensor in group["params"]):
                 self.attach(optimizer)
@@ -119,7 +119,7 @@ class LearningRateScaling:
             hook.remove()
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StepArguments | None:
-        self._in_step = True
+        self.is_in_step = True
         self._scale_lr(optimizer)
         closure = find_closure(args, kwargs)
         if closure is None or not self._scaled_groups:
@@ -137,7 +137,7 @@ class LearningRateScaling:
 
     def end_step(self, *_: Any) -> None:
         """Complete the update. An exchange calls this too, in case its own step hook runs first."""
-        self._in_step = False
+        self.is_in_step = False
         self._restore_lr()
 
     def _scale_lr(self, optimizer: Optimizer) -> None:

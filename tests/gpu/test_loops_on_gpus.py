@@ -39,6 +39,14 @@ def test_epochs_and_eval_data_match_the_cpu(tmp_path):
     assert summary(runs[0])["loss"] == pytest.approx(summary(runs[1])["loss"], abs=1e-6)
 
 
+def test_gosgd_merges_between_micro_batches(tmp_path):
+    settings = "exchange={method: gosgd, rho: 1}", "train={steps: 60, grad_accum_steps: 4}", "run.device=cuda"
+    run = train(tmp_path, "loop.name=script_loops:sees_weights", *settings)
+    steps = [json.loads(line)["seen"] for file in run.glob("records-*") for line in file.read_text().splitlines()]
+    assert any(seen[0] != seen[-1] for seen in steps)
+    assert 60 <= weights(run)["weight"].item() <= 120, "the workers' gradients are 1 and 2"
+
+
 @pytest.mark.gpu(only="stand-in")
 def test_a_graph_that_was_captured_before_attach_sees_the_exchanged_weights(tmp_path):
     run = train(tmp_path, "loop.name=script_loops:captured", "exchange={method: persyn, tau: 2}", "run.device=cuda")

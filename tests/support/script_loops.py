@@ -425,3 +425,30 @@ def recurrent(worker, stop_at=None):
             model.flatten_parameters()
         inputs, targets = (tensor.to(worker.device) for tensor in regression(8, 1000 * worker.rank + step).tensors)
         update(lambda inputs: model(inputs)[0].sum(1, keepdim=True), optimizer, (inputs, targets))
+
+
+def sees_weights(worker, exchange=True, used=None, overwrite_at=None, in_closure=False):
+    """Record the weight in each micro-batch. The gradient is the constant -(rank + 1), and the learning rate is 1."""
+    model = nn.Linear(1, 1, bias=False).double().to(worker.device)
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    model = worker.attach(model, optimizer, evaluate=lambda model: {"weight": model.weight.item()})
+    inputs = torch.full((1,), -(worker.rank + 1.0), dtype=torch.float64, device=worker.device)
+
+    def accumulate():
+        optimizer.zero_grad()
+        seen = []
+        for weight in itertools.islice(worker.micro_batches(exchange=exchange), used):
+            output = model(inputs).sum()
+            (weight * output).backward()
+            seen.append(output.detach() / inputs)
+        record(worker, seen=torch.cat(seen).tolist())
+
+    for step in worker.steps():
+        if step == overwrite_at:
+            model.weight.data.fill_(-1000)
+        if in_closure:
+            optimizer.step(accumulate)
+        else:
+            accumulate()
+            optimizer.step()

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gosgd.gossip import BalancedSync, Exchange
+from gosgd.gossip import BalancedSync, Exchange, GoSGD
 from gosgd.gossip.communication.recorder import Recorder
 from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits
 from gosgd.trainers.loop.context import LoopContext
@@ -61,6 +61,8 @@ class AttachedLoop:
             state.replication = self._replication
         for optimizer in state.optimizers:
             assembly.overlap(optimizer)
+        if isinstance(self.exchange, GoSGD) and self._replication is None:  # replicas share weights once per step
+            self.micro_batches.exchange = self.exchange.between_micro_batches
         return self._wrap(modules)
 
     def _wrap(self, modules: Sequence[nn.Module]) -> Any:

@@ -18,23 +18,27 @@ _MIN_BATCH_NORM_SAMPLES, _PREFERRED_BATCH_NORM_SAMPLES = 2, 4
 
 
 class MicroBatches(contextlib.AbstractContextManager[None]):
-    """Iterating yields the weights of a step's micro-batches. The context suppresses errors that lead to a retry.
+    """Yields the weights of a step's micro-batches. The context suppresses errors that lead to a retry.
 
     Attributes:
         wrappers: they all-reduce only in the last micro-batch.
+        exchange: if set, exchanges weights between two micro-batches.
         log_weight: how much a logged value counts. It is 1, except in micro-batches whose sizes vary.
     """
 
     def __init__(self, count: int, batches: Sequence[StepBatches]) -> None:
         self._count, self._batches = count, batches
         self.wrappers: Sequence[DistributedDataParallel] = ()
+        self.exchange: Callable[[], None] | None = None
         self.log_weight = 1
 
-    def __iter__(self) -> Iterator[float | Tensor]:
+    def weights(self, may_exchange: bool) -> Iterator[float | Tensor]:
         *earlier, last = self._batches[0].weigh(self._count) if self._batches else [1 / self._count] * self._count
         for weight in earlier:
             with self.no_sync():
                 yield weight
+            if may_exchange and self.exchange is not None:
+                self.exchange()
         yield last
 
     @contextlib.contextmanager
@@ -72,7 +76,7 @@ class BalancedMicroBatches(MicroBatches):
             preferred = min(_PREFERRED_BATCH_NORM_SAMPLES, even_split)
             self._min_size = max(self._min_size, preferred, _MIN_BATCH_NORM_SAMPLES)
 
-    def __iter__(self) -> Iterator[float | Tensor]:
+    def weights(self, may_exchange: bool) -> Iterator[float | Tensor]:
         exchange, batches, recorder = self._exchange, self._batches[0], self._exchange.job.clock.recorder
         if self._state.iterations == self._last_iteration:
             raise UserError(

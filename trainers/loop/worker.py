@@ -211,13 +211,17 @@ class Worker:
             )
         return loop.steps()
 
-    def micro_batches(self) -> Iterator[float | Tensor]:
+    def micro_batches(self, exchange: bool = False) -> Iterator[float | Tensor]:
         """Yield the weight of each of a step's `train.grad_accum_steps` micro-batches. DDP reduces only in the last.
 
         With `balanced_sync`, these are this worker's parts of the global batch. There may be any number, or none.
+
+        Args:
+            exchange: lets GoSGD change the weights between iterations, which gives a lower loss. Each iteration must
+                then contain its whole forward and backward pass, and the loop must not perturb the weights meanwhile.
         """
         self._context.progress.uses_micro_batches = True
-        return iter(self._attached("micro_batches").micro_batches)
+        return self._attached("micro_batches").micro_batches.weights(exchange)
 
     def retry_out_of_memory(self) -> AbstractContextManager[None]:
         """If the enclosed micro-batch runs out of memory, let `balanced_sync` repeat the step in smaller ones."""

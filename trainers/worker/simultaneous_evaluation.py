@@ -57,7 +57,7 @@ class SimultaneousEvaluation:
         self._local_tensors_before_step: dict[str, Tensor] = {}
         self._steps_before_step = -1
         self._local_record: dict[str, Any] = {}
-        clock.on_interrupt = self._take_part
+        clock.on_interrupt, clock.before_micro_batch = self._take_part, self.before_step
 
     def _latest_due_step(self, job_step: int) -> int:
         exchange = self._exchange

@@ -128,6 +128,9 @@ class CopyBackend:
     def end_step(self) -> None:
         """Record the end of a step's optimizer update and message copies on the GPU. A no-op on CPU."""
 
+    def end_micro_batch(self) -> None:
+        """Block until the GPU has only the newest micro-batch left to compute (no-op on CPU)."""
+
     def wait_for_last_step(self) -> None:
         """Block until the GPU reaches the last `end_step` (no-op on CPU). Call after enqueuing the next step."""
 
@@ -221,7 +224,8 @@ class GpuBackend(CopyBackend):
         self._send_buffers = StagingRing(_STAGING_BYTES)
         self._receive_buffers = StagingRing(_STAGING_BYTES)
         self._fetched_buffer: StagingBuffer | None = None  # holds a message whose merge has not been recorded
-        self._last_step_events: list[Event] = []
+        self._computed: Event | None = None  # follows the last step, or a micro-batch of the next
+        self._sent: Event | None = None  # follows the copies of the last step
 
     def snapshot(self, slot: Tensor, vector: Tensor, parameters: int) -> Event | None:
         """Copy parameters on a side stream, but buffers on the compute stream, since the forward pass changes them."""
@@ -289,15 +293,23 @@ class GpuBackend(CopyBackend):
             self._copy_done_event = None
 
     def end_step(self) -> None:
-        self._last_step_events = [self._streams.record(), self._streams.record(stream_index=_SEND_STREAM)]
+        self._computed, self._sent = self._streams.record(), self._streams.record(stream_index=_SEND_STREAM)
+
+    def end_micro_batch(self) -> None:
+        """Do not wait for the copies, which may need the whole step."""
+        earlier, self._computed = self._computed, self._streams.record()
+        if earlier is not None:
+            earlier.synchronize()
 
     def wait_for_last_step(self) -> None:
         """Keep the host at most one step ahead of the GPU.
 
         Otherwise up to a thousand kernels would queue up, delaying every message on both the sender and the receiver.
         """
-        while self._last_step_events:
-            self._last_step_events.pop().synchronize()
+        events, self._sent, self._computed = (self._sent, self._computed), None, None
+        for event in events:
+            if event is not None:
+                event.synchronize()
 
 
 def backend_for(vector: Tensor) -> CopyBackend:

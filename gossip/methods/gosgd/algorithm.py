@@ -73,6 +73,12 @@ class PushSum:
         self._push_shares(self.policy.due(step), step)
         self.poll(step)
 
+    def within_step(self, step: int) -> None:
+        """Merge, and pass on what is due, while the gradient for the update after `step` is being accumulated."""
+        self.policy.before_early_merge()
+        self.receive()
+        self._push_shares(self.policy.due_within_step(step), step)
+
     def idle(self, step: int) -> None:
         """Keep exchanging while this worker takes no steps, so that no mass piles up where it gets no updates."""
         self._push_shares(self.policy.remaining_blocks(step), step)

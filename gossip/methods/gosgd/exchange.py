@@ -21,7 +21,7 @@ from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
 from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED, REASON_OUTSIDE_MODEL
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling, find_closure
-from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
+from gosgd.gossip.weights.optimizer_hooks import is_capturing, register_eager_pre_hook
 
 _LR_FACTOR_TOLERANCE = 0.1
 _STEPS_TO_WARN = 100
@@ -119,12 +119,34 @@ class GoSGD(VectorGossip):
         """Let any code change the weights despite `overlap`. Messages then pass through staging memory on the GPU."""
         self._copier.expect_other_writers()
 
-    def _before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self.snapshots.raise_if_consensus_loaded("a step")
+    def _can_merge_early(self) -> bool:
         # With several optimizers, changing the weights here could fall between another one's forward and backward pass.
         # Tracing also rules it out, because `gosgd replay` assumes that gradients are computed from the merged weights.
-        can_merge_early = len(self.guard.recovery.optimizers) == 1 and not self.tracer.on
-        if can_merge_early and not self._lr_scaling.measures_updates and self.status.state == State.ACTIVE:
+        is_allowed = len(self.guard.recovery.optimizers) == 1 and not self.tracer.on
+        return is_allowed and not self._lr_scaling.measures_updates and self.status.state == State.ACTIVE
+
+    def between_micro_batches(self) -> None:
+        """Exchange during gradient accumulation, so that the later micro-batches see fresher weights.
+
+        Call it after a backward pass, when no autograd graph needs the weights any more. It does nothing without
+        `overlap`, in an optimizer's closure, and with several optimizers, an update rule, a trace or a sharded model.
+        """
+        self.snapshots.raise_if_consensus_loaded("a step")
+        if not self._can_merge_early() or self._rule is not None or self.job.shard is not None:
+            return
+        if is_capturing() or self._lr_scaling.is_in_step:  # an update does not wait for a copy from its own closure
+            return
+        clock = self.job.clock
+        clock.end_micro_batch()
+        self.flat.check()
+        self.flat.before_write()
+        with clock.recorder.during("exchange"):
+            self.exchange_within_step()
+        clock.begin_micro_batch()
+
+    def _before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.snapshots.raise_if_consensus_loaded("a step")
+        if self._can_merge_early():
             self.job.clock.wait_for_turn()
             self.flat.check()
             if find_closure(args, kwargs) is None:  # a closure has not run yet, so waiting would leave the GPU idle

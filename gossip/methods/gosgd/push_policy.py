@@ -112,6 +112,10 @@ class PushPolicy(ABC):
     def due(self, step: int) -> Iterator[Push]:
         """Yield the pushes that follow a local step."""
 
+    def due_within_step(self, step: int) -> Iterator[Push]:
+        """Yield the pushes that leave between two micro-batches."""
+        return iter(())
+
     def due_while_idle(self, step: int) -> Iterator[Push]:
         """Yield pushes that pass on the mass that arrives while this worker takes no steps."""
         queue = self._queue
@@ -136,7 +140,7 @@ class PushPolicy(ABC):
         return peers if self._pacer is None else self._pacer.allowed(peers)
 
     def before_early_merge(self) -> None:  # noqa: B027
-        """Hook called before messages are merged in the middle of a step, just before the optimizer's update."""
+        """Hook called before messages are merged in the middle of a step, before the optimizer's update."""
 
     def merged(self, message: Message, weight: float) -> None:  # noqa: B027
         """Hook called after a message was merged with the given interpolation weight."""

@@ -278,6 +278,17 @@ class VectorGossip(PeerExchange):
         self.policy.before_early_merge()
         self.algorithm.receive()
 
+    def exchange_within_step(self) -> None:
+        """Merge the weights that have arrived during a micro-batch, and send the blocks that have become due."""
+        clock = self.job.clock
+        self._copier.backend.end_micro_batch()  # a host that is far ahead of its GPU would look for messages too early
+        start_time = clock.now()
+        self._leader.loads.settle_if_new()
+        self.algorithm.within_step(self.steps)
+        if self._rate_tuner is not None:
+            self._rate_tuner.pacer.count_chance()
+            self._rate_tuner.meter.add_exchange_time(clock.now() - start_time)
+
     def _replace_weights(self) -> RecoveryResult:
         """Recover from divergence by requesting a peer's weights, as a joining worker does."""
         # A sharded worker waits indefinitely, because it cannot take a step while any shard has diverged.
