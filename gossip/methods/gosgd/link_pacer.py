@@ -155,7 +155,9 @@ class LinkPacer:
         if connection is None:
             return
         max_depth = min(_MAX_DEPTH, max(1, _MAX_FRACTION_IN_TRANSIT * self._queue.transport.blocks))
-        end = max(end - self._slow_start_s(peer), start + (end - start) / max_depth)
+        # Slow start is only an estimate. Deducted from the first, lone transfers, it would let the job flood the link.
+        if len(self._recent_transfers) >= _MIN_MEASURED_BLOCKS:
+            end = max(end - self._slow_start_s(peer), start + (end - start) / max_depth)
         self._recent_transfers.append((connection, _Transfer(start, end)))
         connection.block_s = connection.block_s or max(0.0, end - start)
         # TCP shares a link unevenly, so a connection can fall far behind its estimate.

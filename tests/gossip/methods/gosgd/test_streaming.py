@@ -192,6 +192,14 @@ def test_transfers_overlap_only_as_much_as_slow_start_leaves_the_link_idle(round
     assert cluster.transit_s() < 1.2 * depth * 16 / BLOCKS
 
 
+def test_the_first_transfers_do_not_flood_a_link_whose_slow_start_is_overestimated():
+    cluster = Cluster("auto", 2.5)
+    for queue, tuner in zip(cluster.queues, cluster.tuners, strict=True):
+        queue.transport.round_trip_s = lambda _: 0.5
+        tuner.pacer._block_bytes = 64 * 14_600
+    assert cluster.train(20).transit_s() < 1.5
+
+
 def test_a_block_is_not_copied_if_it_could_only_leave_after_the_next_step():
     cluster = Cluster("auto", 16).train(60)
     (first, *others), pacer = cluster.queues[0].peers, cluster.tuners[0].pacer
