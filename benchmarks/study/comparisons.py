@@ -21,8 +21,19 @@ SHRINK = (
 """The trials: 120,000 parameters and 20 tokens per parameter."""
 _LARGER = ("model.layers=3", "model.width=112", "data.batch_size=16", "train.steps=1200")
 """Four times the parameters and tokens. Depth, width, batch size and steps all grow towards those of the real job."""
+_MICRO_BATCHES = ("data.batch_size=2", "train.grad_accum_steps=4")
+"""The same batch in four parts, as the real job has five. Only GoSGD's result depends on that."""
+CODEC_TIMES = ("simulate.write_time=3ms", "simulate.merge_time=3ms")
+"""Assumed for `modulo` and GPT-2: two passes at 1.5 TB/s, 32 MB over PCIe at 25 GB/s, and 0.1 ms for each block."""
+GOSGD_SEEDS = {
+    "1gbit_equal_muon": 1,
+    "1gbit_stragglers_muon": 3,
+    "120mbit_equal_muon": 1,
+    "120mbit_stragglers_adamw": 3,
+}
+"""The cases in which GoSGD is trained alone, with micro-batches."""
 SERVER_METHODS = ("easgd", "downpour")
-_KINDS = ("seeds", "plain", "larger", *SERVER_METHODS)
+_KINDS = ("seeds", "plain", "larger", "ddp", "gosgd", *SERVER_METHODS)
 _RATES = {"muon": "0.032,0.064", "adamw": "0.016,0.032"}
 """The first learning rates of a grid, which grows until the best one is inside it."""
 
@@ -45,6 +56,8 @@ NAMES = (
     *(f"{case}_{method}" for case in _FASTER_LINK for method in SERVER_METHODS),
     *("1gbit_equal_adamw_plain", "muon", "adamw", "adamw_plain"),
     f"{LARGER_CASE}_larger",
+    *("muon_ddp", "adamw_ddp"),
+    *(f"{case}_gosgd" for case in GOSGD_SEEDS),
 )
 """All comparisons, each after those from whose results it takes its rows."""
 
@@ -52,6 +65,8 @@ NAMES = (
 def comparison(name: str) -> Comparison:
     job, _, kind = name.rpartition("_") if name.endswith(_KINDS) else (name, "", "")
     tuning = ["--tune", f"optimizer.lr={_RATES[job.rpartition('_')[2]]},..."]
+    if kind == "gosgd":
+        return _gosgd_alone(name, job)
     if job not in CASES:  # without a bandwidth, DDP takes all the steps
         optimizer = [f"train.orthogonalize={kind != 'plain'}"] if job == "adamw" else []
         seeds = [] if kind == "plain" else ["--seeds", "3"]
@@ -71,6 +86,19 @@ def comparison(name: str) -> Comparison:
             *(row for row in rows.DEFAULT_ROWS if row not in (rows.NO_COMMUNICATION, rows.ONE_NODE)),
         ]
     return Comparison(job, job, ["--methods", ",".join(methods), *tuning])
+
+
+def reference_of(case: str) -> str:
+    """Return the name of DDP at equal tokens that, like GoSGD alone, has not trained on the validation data."""
+    return f"{case.rpartition('_')[2]}_ddp"
+
+
+def _gosgd_alone(name: str, case: str) -> Comparison:
+    """Return GoSGD with micro-batches. Tuning has chosen DDP's learning rate for it in every case."""
+    reference = stored.verdict(reference_of(case))
+    settings = [f"train.orthogonalize={reference.orthogonalize}", *CODEC_TIMES]
+    options = [*settings, "--methods", rows.GOSGD, "--seeds", str(GOSGD_SEEDS[case])]
+    return Comparison(case, name, options, (*_rate_of(reference.winner), *_MICRO_BATCHES))
 
 
 def _repetition(name: str, case: str, kind: str, tuning: list[str]) -> Comparison:

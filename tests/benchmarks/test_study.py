@@ -9,7 +9,7 @@ import yaml
 from support.commands import main as forked
 
 from benchmarks.study import __main__ as study
-from benchmarks.study import comparisons, pages, stored
+from benchmarks.study import comparisons, largest, pages, stored
 from gosgd.launch.cli.main import main
 
 STORED = [name for name in comparisons.NAMES if stored.path(name).is_file()]
@@ -83,3 +83,19 @@ def test_another_text_is_rejected(options, tmp_path, capsys):
         study.main(["muon", "--out", str(tmp_path), *options])
     assert ended.value.code == 2 and "expected the standard library of Python 3.11.7" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("size", largest.SIZES, ids=lambda size: str(size.width))
+def test_each_larger_size_has_20_tokens_per_parameter(size, tmp_path):
+    model = largest.settings_of_rows(size, tmp_path, "cpu")["GoSGD"]["model"]
+    assert (model["layers"], model["width"] % model["heads"]) == (size.layers, 0)
+    assert size.tokens / size.parameters == pytest.approx(20, rel=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_the_largest_size_that_fits_is_trained(tmp_path):
+    largest.main(["--quick", "--device=cpu", f"--json={tmp_path / 'out.json'}"])
+    rows = json.loads((tmp_path / "out.json").read_text())["results"]
+    assert [row["parameters"] > 10_000 for row in rows] == [True] * 3
+    assert len({row["loss"] for row in rows if row["loss"] < 4}) == 3, "guessing gives 5.5"
