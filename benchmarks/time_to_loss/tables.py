@@ -42,7 +42,24 @@ def _fidelity_table(records: Records) -> str:
     return report.grid(["round trip", "seconds", "test loss", "simulated", "MB sent", "simulated"], rows)
 
 
+def _stragglers_table(records: Records) -> str:
+    methods = dict.fromkeys(run["method"] for run in records)
+    rows = []
+    for link in dict.fromkeys(run["simulate.bandwidth"] for run in records):
+        row = [link.replace("Mbit", " Mbit")]
+        for method in methods:
+            runs = [run for run in records if (run["simulate.bandwidth"], run["method"]) == (link, method)]
+            row += [_cell(runs, "loss", 3), _cell(runs, "seconds", 0)]
+        rows.append(row)
+    titles = [title for method in methods for title in (f"{method}: test loss", "seconds")]
+    return report.grid(["link", *titles], rows)
+
+
 def table(name: str) -> str:
     """Return the table of the result file with this name."""
-    formatter = {"wall_clock": _wall_clock_table, "wall_clock_fidelity": _fidelity_table}[name]
-    return formatter(json.loads((STORED / f"{name}.json").read_text())["results"])
+    formatters = {
+        "wall_clock": _wall_clock_table,
+        "wall_clock_fidelity": _fidelity_table,
+        "wall_clock_stragglers": _stragglers_table,
+    }
+    return formatters[name](json.loads((STORED / f"{name}.json").read_text())["results"])

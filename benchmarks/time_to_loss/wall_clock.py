@@ -24,7 +24,8 @@ STUDY = Path(__file__).with_suffix(".yaml")
 TORCHFT = "torchft"
 _PACED_SHARE = 0.95
 """The share of `simulate.step_time` for the forward and backward pass. Muon's update takes the rest."""
-_QUICK = ["variant=GoSGD", "seed=0", "run.workers=2", "model.width=16", "train.steps=8", "optimizer.schedule.warmup=0"]
+_QUICK_JOBS = {STUDY.stem: "variant=GoSGD", "stragglers": "simulate.bandwidth=5Mbit/s"}
+_QUICK = ["seed=0", "run.workers=2", "model.width=16", "train.steps=8", "optimizer.schedule.warmup=0"]
 
 
 def on_hosts(run: RunConfig, with_torchft: bool) -> dict[str, Any]:
@@ -37,7 +38,8 @@ def on_hosts(run: RunConfig, with_torchft: bool) -> dict[str, Any]:
     job: dict[str, Any] = run.model_dump(mode="json") | {"simulate": None}
     job["run"]["device"] = "cpu"  # workers on GPUs are spawned, and would not be paced
     trainer = [f"{__package__}.torchft_worker"] if with_torchft else ["gosgd", "train"]
-    program = [f"{__package__}.paced", f"{_PACED_SHARE * step_s},{run.simulate.jitter},{run.seed}", *trainer]
+    pace = f"{_PACED_SHARE * step_s},{run.simulate.jitter},{run.seed},{run.train.grad_accum_steps}"
+    program = [f"{__package__}.paced", pace, *trainer]
     links = slow_links(run.run.workers, 8e-6 * bytes_per_s, round_trip_ms=2e3 * run.simulate.latency_s)
     with links as network, torchrun(network, job, program) as hosts:
         for host in hosts:
@@ -65,6 +67,7 @@ def simulated(run: RunConfig) -> dict[str, Any]:
 def main(arguments: list[str] | None = None) -> None:
     command = command_line.parser("time_to_loss.wall_clock", __doc__)
     command.add_argument("--text", type=Path, required=True, help="the training text")
+    command.add_argument("--sweep", choices=_QUICK_JOBS, default=STUDY.stem, help="the file of jobs")
     command.add_argument("--simulate", action="store_true", help="also run each job in simulated time")
     command.add_argument("overrides", nargs="*", metavar="KEY=VALUES", help="as for gosgd sweep, such as variant=GoSGD")
     args, machine = command_line.begin(command, arguments)
@@ -76,8 +79,9 @@ def main(arguments: list[str] | None = None) -> None:
         command.error(f"--text: got {args.text}, expected an existing file or folder")
     records = []
     with command_line.mistakes(command):
-        overrides = [f"data.path={args.text.resolve()}", *(_QUICK if args.quick else ()), *args.overrides]
-        jobs = combinations(str(STUDY), overrides)
+        quick = [_QUICK_JOBS[args.sweep], *_QUICK] if args.quick else []
+        overrides = [f"data.path={args.text.resolve()}", *quick, *args.overrides]
+        jobs = combinations(str(STUDY.with_stem(args.sweep)), overrides)
         if any(str(job.variant).startswith(TORCHFT) for job in jobs):
             require_torchft("variant=GoSGD")
         # Alternate the methods, so that a change of the machine's speed affects all of them.
