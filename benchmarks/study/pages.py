@@ -2,12 +2,13 @@
 
 from collections.abc import Iterable
 from pathlib import Path
+from statistics import fmean
 
 from benchmarks.common import report
 from benchmarks.common.train_command import ROOT
 from benchmarks.papers.result_pages import spread
 from benchmarks.study import stored
-from benchmarks.study.comparisons import CASES, LARGER_CASE, SERVER_METHODS, best_baseline
+from benchmarks.study.comparisons import CASES, GOSGD_SEEDS, LARGER_CASE, SERVER_METHODS, best_baseline, reference_of
 from benchmarks.time_to_loss import tables
 from gosgd.launch.experiments.report.charts import render_verdict
 from gosgd.launch.experiments.report.verdict import ComparisonVerdict, VerdictRow, format_range
@@ -100,12 +101,24 @@ def _sizes_table() -> str:
     return report.grid(["model", *names, "speed-up"], lines)
 
 
+def _micro_batches_table() -> str:
+    lines = []
+    for case in GOSGD_SEEDS:
+        row, ddp = stored.verdict(f"{case}_gosgd").winner, stored.verdict(reference_of(case)).winner
+        # With one seed, the gap is that to DDP's run with the same seed, which has the same initial weights and data.
+        paired = ddp.scores[: len(row.scores)]
+        result = [spread(row.scores, 3), spread(paired, 3), f"{row.score / fmean(paired) - 1:+.1%}"]
+        lines.append([_cluster(case), _OPTIMIZERS[_optimizer(case)], *result])
+    return report.grid(["cluster", "optimizer", "GoSGD", "DDP at equal tokens", "gap to DDP"], lines)
+
+
 def _table(name: str) -> str:
     if name in CASES:
         return _ranking_table(rows(name).values(), _optimizer(name))
     if name.removesuffix("_plain") in CASES:
         return _ranking_table(stored.verdict(name).rows, "adamw_plain")
     summaries = {"speedups": _speedups_table, "advice": _advice_table, "sizes": _sizes_table}
+    summaries["micro_batches"] = _micro_batches_table
     return summaries[name]() if name in summaries else tables.table(name)
 
 
