@@ -57,7 +57,7 @@ SIZES = (
     Size(8, 512, 256, 2070),
     Size(12, 768, 512, 5000),
 )
-"""From the study's trials to GPT-2. The steps are chosen so that whole micro-batches give about 20 tokens."""
+"""From the study's trials to GPT-2. With these steps, whole micro-batches give about 20 tokens per parameter."""
 _QUICK_SIZES = (
     Size(1, 16, 128, 24),
     Size(1, 24, 128, 28),
@@ -104,8 +104,7 @@ def write_text(folder: Path, file: Path, size: Size) -> bool:
 
 
 def _train(settings: train_command.Settings, folder: Path) -> dict[str, Any]:
-    train_command.train(settings, settings["run"]["workers"], folder)
-    return train_command.summary(folder)
+    return train_command.train(settings, settings["run"]["workers"], folder)
 
 
 def _step_seconds(job: train_command.Settings, folder: Path) -> float:

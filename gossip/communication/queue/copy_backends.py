@@ -296,7 +296,7 @@ class GpuBackend(CopyBackend):
         self._computed, self._sent = self._streams.record(), self._streams.record(stream_index=_SEND_STREAM)
 
     def end_micro_batch(self) -> None:
-        """Do not wait for the copies, which may need the whole step."""
+        """Keep the host at most one micro-batch ahead of the GPU. The message copies may take the whole step."""
         earlier, self._computed = self._computed, self._streams.record()
         if earlier is not None:
             earlier.synchronize()

@@ -73,10 +73,8 @@ class PushSum:
         self._push_shares(self.policy.due(step), step)
         self.poll(step)
 
-    def within_step(self, step: int) -> None:
-        """Merge, and pass on what is due, while the gradient for the update after `step` is being accumulated."""
-        self.policy.before_early_merge()
-        self.receive()
+    def push_within_step(self, step: int) -> None:
+        """Push the blocks that have become due between two micro-batches. `step` is the last completed step."""
         self._push_shares(self.policy.due_within_step(step), step)
 
     def idle(self, step: int) -> None:

@@ -6,7 +6,7 @@ leaves, and is only d / N steps old on arrival.
 
 import math
 import random
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from operator import attrgetter
 from statistics import fmean
@@ -97,21 +97,22 @@ class StreamingPushes(PushPolicy):
             if link is not None and (room := link.room()) is not None:
                 if not room:
                     return
-                postponed = max(0, min(stream.due[block], limit, len(ranks)) - math.ceil(room / blocks_left))
+                wanted, fitting = min(stream.due[block], limit, len(ranks)), math.ceil(room / blocks_left)
+                postponed = max(0, wanted - fitting)
             chosen = stream.receivers(block, self._choose_peer, ranks, own_rank, limit, self._generator, postponed)
             receivers = [by_rank[rank] for rank in chosen]
             if link is not None:
-                receivers = self._replace_stragglers(receivers, link.allowed([*by_rank.values()]), block)
+                receivers = self._replace_stragglers(receivers, by_rank.values(), block, link)
             if not chosen or (yield from self._push_block(block, receivers, step)):
                 stream.mark_sent(block, postponed)
 
-    def _replace_stragglers(self, chosen: list[Peer], peers: list[Peer], block: int) -> list[Peer]:
+    def _replace_stragglers(self, chosen: list[Peer], peers: Iterable[Peer], block: int, link: LinkPacer) -> list[Peer]:
         """Replace the receivers that have not read their last copy of a block by random peers that have."""
         has_read = partial(self._queue.has_read, block=block)
         stragglers = [peer for peer in chosen if not has_read(peer)]
         if not stragglers:
             return chosen
-        others = [peer for peer in peers if peer not in chosen and has_read(peer)]
+        others = [peer for peer in link.allowed([*peers]) if peer not in chosen and has_read(peer)]
         substitutes = dict(zip(stragglers, self._generator.sample(others, len(others)), strict=False))
         return [substitutes.get(peer, peer) for peer in chosen]
 

@@ -284,7 +284,8 @@ class VectorGossip(PeerExchange):
         self._copier.backend.end_micro_batch()  # a host that is far ahead of its GPU would look for messages too early
         start_time = clock.now()
         self._leader.loads.settle_if_new()
-        self.algorithm.within_step(self.steps)
+        self.merge_before_update()
+        self.algorithm.push_within_step(self.steps)
         if self._rate_tuner is not None:
             self._rate_tuner.pacer.count_chance()
             self._rate_tuner.meter.add_exchange_time(clock.now() - start_time)
