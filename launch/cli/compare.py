@@ -41,7 +41,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         default=[],
         metavar="KEY=a,b,c",
         help="tune a key for each row on validation data; end the list with ,... to extend it while the best value is"
-        " at its edge; may be repeated",
+        " at its edge; ROW:KEY=a gives one row a value without trials; may be repeated",
     )
     parser.add_argument(
         "--methods",

@@ -12,13 +12,14 @@ from gosgd.launch.calibration.cluster_file import ClusterFile
 from gosgd.launch.calibration.sources import Sources
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
 from gosgd.launch.experiments.compare.baseline_search import BaselineSearch, most_work
+from gosgd.launch.experiments.compare.grid import Grid
 from gosgd.launch.experiments.compare.probe import JobProbe, probe
 from gosgd.launch.experiments.compare.real_job import RealJob, shrink
 from gosgd.launch.experiments.compare.results import OUTRUN, Result, find_winner, has_hardly_learned
 from gosgd.launch.experiments.compare.rows import DEFAULT, select_rows
 from gosgd.launch.experiments.compare.schedules import RateCurve
 from gosgd.launch.experiments.compare.stages import Stages
-from gosgd.launch.experiments.compare.study import Grid, Study, StudyInterrupted, check_own_files
+from gosgd.launch.experiments.compare.study import Study, StudyInterrupted, check_own_files
 from gosgd.launch.experiments.compare.verdict import Findings, make_table, make_verdict
 from gosgd.launch.experiments.report.verdict import VERDICT_FILE, ComparisonVerdict
 from gosgd.launch.experiments.sweep.comparison import update_comparison

@@ -44,8 +44,8 @@ _POINTS_PER_CURVE = 10
 _CLEARLY_MORE_STEPS = 1.25
 
 
-def select_rows(methods: Sequence[str]) -> list[str]:
-    """Return the rows that `--methods` names. Case, spaces and punctuation do not matter."""
+def select_rows(methods: Sequence[str], option: str = "--methods") -> list[str]:
+    """Return the rows that an option names. Case, spaces and punctuation do not matter."""
 
     def simplified(name: str) -> str:
         return re.sub(r"[\W_]", "", name.lower())
@@ -55,7 +55,7 @@ def select_rows(methods: Sequence[str]) -> list[str]:
     known = {simplified(word): name for word, name in (rows | {name: name for name in names}).items()}
     for name in methods:
         if simplified(name) not in known:
-            raise UserError(f"--methods: got {name}{suggestion(name, names)}, expected some of {', '.join(names)}")
+            raise UserError(f"{option}: got {name}{suggestion(name, names)}, expected some of {', '.join(names)}")
     return list(dict.fromkeys(known[simplified(name)] for name in methods)) or [DEFAULT]
 
 

@@ -23,7 +23,7 @@ class Stages:
 
     def __init__(self, study: Study, found: JobProbe) -> None:
         self.study, self.planner, self._found = study, found.planner, found
-        self.runs_per_row = study.seeds + (math.prod(map(len, study.grid.values.values())) if study.grid.values else 0)
+        self.runs_per_row = study.seeds + study.grid.trials
         self._trained: dict[str, Result] = {}
 
     @property
@@ -46,7 +46,9 @@ class Stages:
             rows[name] = planner.row(ONE_GPU)
             variants[name] = planner.variant(rows[name])
         planner.optimizer_settings = {}
-        outcomes = replace(self.study, variants={}, grids={}, later_work=math.inf).train(variants)
+        study = replace(self.study, variants={}, grids={}, later_work=math.inf)
+        self._give_own_values(study, rows)
+        outcomes = study.train(variants)
         plain, other = (Result(name, rows[name], outcome, self._found.metric) for name, outcome in outcomes.items())
         if other.score is not None and find_winner([plain, other], self._found.initial_score) == (other, []):
             planner.optimizer_settings = _ORTHOGONALIZED
@@ -81,6 +83,7 @@ class Stages:
                 self._trained[keys[result.name]] = self._trained[self._key(result.row)] = result
             return results
 
+        self._give_own_values(self.study, pending)
         for _ in range(1 + _MAX_CORRECTIONS):
             try:
                 results = record(self.study.train({name: self.planner.variant(row) for name, row in pending.items()}))
@@ -95,10 +98,17 @@ class Stages:
         """Train a row's first seed with given values, unless it has all its runs."""
         if known := self._trained.get(self._key(row)):
             return known
-        return Result(name, row, self.study.pilot(name, self.planner.variant(row), tuned), self._found.metric)
+        settings = self.planner.variant(row)
+        tuned = tuned | self.study.grid.own_values(row.method, settings)
+        return Result(name, row, self.study.pilot(name, settings, tuned), self._found.metric)
 
     def is_new(self, row: Row) -> bool:
         return self._key(row) not in self._trained
+
+    def _give_own_values(self, study: Study, rows: dict[str, Row]) -> None:
+        for name, row in rows.items():
+            for key, value in study.grid.own_values(row.method, self.planner.variant(row)).items():
+                study.grids.setdefault(name, {})[key] = [value]
 
     def _key(self, row: Row) -> str:
         try:

@@ -8,21 +8,19 @@ from typing import Any, NamedTuple
 
 from gosgd.configs.loader import LoadedConfig, dump_settings, with_values
 from gosgd.configs.secret_store import conceal, write_config
-from gosgd.configs.yaml_document import parse
 from gosgd.launch.errors import DONE
-from gosgd.launch.experiments.report.run_reader import RunData
+from gosgd.launch.experiments.compare.grid import Grid
+from gosgd.launch.experiments.report.run_reader import RunData, Tuning
 from gosgd.launch.experiments.sweep import command
 from gosgd.launch.experiments.sweep.checks import CheckedRun, check_runs
-from gosgd.launch.experiments.sweep.combinations import Combination, Settings, check_tuning_of_loop, combinations
+from gosgd.launch.experiments.sweep.combinations import Combination, Settings, combinations
 from gosgd.launch.experiments.sweep.comparison import read_runs
 from gosgd.launch.experiments.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.experiments.sweep.progress import work_of
 from gosgd.launch.experiments.sweep.runs import State
 from gosgd.launch.experiments.sweep.scheduler import Scheduler
-from gosgd.launch.experiments.sweep.values import parse_axis
 from gosgd.launch.jobs.file_digests import file_digests
 from gosgd.launch.jobs.load_config import loop_leaves_split_open
-from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError, one_line
@@ -32,7 +30,6 @@ DIVERGED = "diverged"
 _TRIAL_SEED_OFFSET = 100  # beyond the seeds of the final runs
 _MAX_EXTENSIONS = 6
 _PRESENT_RULES_SINCE = 14  # a version of the run directory
-_SET_BY_COMPARE = ("exchange", "simulate", "run", "train.steps", "train.epochs", "train.replicate")
 
 
 def check_own_files(path: Path) -> None:
@@ -54,34 +51,11 @@ def _explicit_split(run: RunConfig) -> Settings:
     return {"loop.held_out": "test"} if loop_leaves_split_open(run) else {}
 
 
-class Grid(NamedTuple):
-    """The values of `--tune`, and the keys whose lists end in `...`."""
-
-    values: dict[str, list[Any]]
-    open_keys: Sequence[str] = ()
-
-    @classmethod
-    def parse(cls, arguments: Sequence[str], job: LoadedConfig[RunConfig]) -> Grid:
-        values, open_keys = {}, []
-        for key, texts, *_ in map(parse_axis, arguments):
-            if key == "seed":
-                raise UserError("--tune: got seed, expected a hyperparameter; to train several seeds, add --seeds N")
-            if f"{key}.".startswith(tuple(f"{prefix}." for prefix in _SET_BY_COMPARE)):
-                raise UserError(
-                    f"--tune: got {key}, expected a key that all rows share; tune it in a copy of study.yaml"
-                )
-            values[key] = [parse(text, str).data for text in texts if text != "..."]
-            for value in values[key]:
-                check_settings(with_values(job, {key: value}))
-            if "..." in texts:
-                open_keys.append(key)
-                if len(texts) < 3 or not all(type(value) in (int, float) and value > 0 for value in values[key]):
-                    raise UserError(
-                        f"--tune: got {key}={','.join(texts)}, expected several positive numbers before ..."
-                    )
-        if values and job.config.loop is not None:
-            check_tuning_of_loop(job.config.loop.path)
-        return cls(values, open_keys)
+def _without_needless_trials(combination: Combination) -> Combination:
+    """Skip the trials of a grid with one point. Unlike a sweep, a comparison does not rank its rows by them."""
+    if combination.search is None or len(combination.search.candidates) > 1:
+        return combination
+    return replace(combination, search=None, tuning=Tuning(combination.search.candidates[0].values))
 
 
 class Outcome(NamedTuple):
@@ -110,7 +84,6 @@ class Study:
         later_work: the most `work_of` the stages that may follow, for the remaining time.
         split: the settings that make all variants evaluate on validation data, if the job has any.
         grids: the `tune` section of each variant that has its own.
-        has_trials: False if each variant takes the first point of its grid without a search.
         digests: those of the user's code and data files, which all runs must share.
         can_divide_batches: False once a trial has shown that the job cannot run with `balanced_sync`.
     """
@@ -126,7 +99,6 @@ class Study:
     printed_lines: set[str] = field(default_factory=set)
     variants: dict[str, Settings] = field(default_factory=dict)
     grids: dict[str, dict[str, list[Any]]] = field(default_factory=dict)
-    has_trials: bool = True
     digests: dict[str, str] = field(default_factory=dict)
     can_divide_batches: bool = True
 
@@ -171,12 +143,12 @@ class Study:
     def pilot(self, name: str, settings: Settings, tuned: Settings) -> Outcome:
         """Train a variant's first seed with given values, without adding it. `train` reuses the run if they win."""
         grids = {name: {key: [value] for key, value in tuned.items()}} if tuned else {}
-        return replace(self, seeds=1, variants={}, grids=grids, has_trials=False).train({name: settings})[name]
+        return replace(self, seeds=1, variants={}, grids=grids).train({name: settings})[name]
 
     def run(self, names: Sequence[str]) -> Sequence[SweepEntry]:
         """Tune and train some variants, which become the runs that the sweep's report shows."""
         self._check_files(file_digests(self.job.config, self.folder.path))
-        selected = self._tune(names) if self.has_trials else self._plan(names)
+        selected = self._tune(names)
         entries: list[SweepEntry] = []
 
         def collect(_: SweepFolder, trained: Sequence[SweepEntry]) -> int:
@@ -191,9 +163,9 @@ class Study:
         """Let a variant start with the neighbours of an earlier one's best values, where the grid can grow again."""
         for run in earlier.runs[:1]:
             for key in self.grid.open_keys:
-                values = sorted(self._values(str(run.variant), key))
-                best = values.index(run.tuning.values[key])
-                self.grids.setdefault(name, {})[key] = values[max(0, best - 1) : best + 2]
+                if len(values := sorted(self._values(str(run.variant), key))) > 1:  # or that row has its own value
+                    best = values.index(run.tuning.values[key])
+                    self.grids.setdefault(name, {})[key] = values[max(0, best - 1) : best + 2]
 
     def _tune(self, names: Sequence[str]) -> Sequence[Combination]:
         selected: Sequence[Combination] = []
@@ -208,7 +180,7 @@ class Study:
         return selected
 
     def _values(self, name: str, key: str) -> list[Any]:
-        return self.grids.get(name, {}).get(key, self.grid.values[key])
+        return (self.grid.values | self.grids.get(name, {}))[key]
 
     def _extend_grids(self, selected: Sequence[Combination]) -> bool:
         """Continue each open grid geometrically beyond a best value at its edge. Return whether any has grown."""
@@ -249,7 +221,7 @@ class Study:
         }
         self.folder.create()
         write_config(file := self.folder.path / "study.yaml", _HEADER + dump_settings(conceal(study), compact=True))
-        return [combo for combo in combinations(str(file), []) if combo.variant in names]
+        return [_without_needless_trials(combo) for combo in combinations(str(file), []) if combo.variant in names]
 
     def _check(self, entries: Sequence[SweepEntry]) -> list[CheckedRun]:
         return check_runs(entries, self.gpus, printed_lines=self.printed_lines)

@@ -310,6 +310,24 @@ def test_an_open_grid_grows_until_it_encloses_the_best_value(methods):
 
 
 @pytest.mark.slow
+def test_a_row_with_its_own_value_has_no_trials():
+    tune = "--tune", "loop.lr=0.05,0.1", "--tune", "gosgd:loop.lr=0.3"
+    verdict, _, _ = compare("train.steps=10", "--methods=gosgd,none", *tune)
+    trials = json.loads(Path("runs/job/tuning/sweep.json").read_text())["runs"]
+    assert [run["variant"] for run in trials] == ["No communication"] * 2
+    row = by_name(verdict)["GoSGD"]
+    assert row["tuned"] == {"loop.lr": 0.3} and max(learning_rates(row).values()) == pytest.approx(0.3, rel=0.05)
+
+
+@pytest.mark.slow
+def test_tuning_does_not_replace_the_global_batch_of_a_baseline(capfd):
+    cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=4", "--methods=DDP"
+    job = "digits", "train={steps: 4, orthogonalize: false}", "model={name: mlp}"
+    assert forked(["compare", *job, *cluster, "--tune", "data.batch_size=8,16"]) == 2
+    assert "got data.batch_size, which the comparison sets for DDP" in capfd.readouterr().err
+
+
+@pytest.mark.slow
 def test_a_loop_with_epochs_and_its_own_metric_keeps_its_global_batch_on_nodes_with_several_gpus():
     job = "loop={name: 'regression:by_epochs'}", "train={epochs: 3, monitor: {metric: error, mode: min}}"
     verdict, out, _ = compare(*job, "--workers=4", "--hosts=2", "--methods=async_diloco")
@@ -483,6 +501,9 @@ def test_neither_a_second_call_nor_an_edit_gives_a_mixed_verdict(capfd):
         ("--tune loop.lr=1,...", "several positive numbers"),
         ("--tune loop.typo=1,2", "typo"),
         ("--tune seed=1,2", "add --seeds N"),
+        ("--tune gosdg:loop.lr=1", "--tune: got gosdg"),
+        ("--tune gosgd:loop.lr=1,2", "expected a method and one value"),
+        ("--tune default:loop.lr=1", "expected a method and one value"),
         ("simulate.gpus_per_worker=2", "set train.replicate instead"),
         ("--shrink run.workers=4", "got a change of run.workers"),
         ("--shrink loop.typo=1", "typo"),
