@@ -1,6 +1,7 @@
 """Stores the verdicts of the language-model study, with their tuning trials, and reads them again."""
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from gosgd.utils.errors import UserError
 
 FOLDER = ROOT / "benchmarks/results/study"
 _DIFFERENT_IN_TRIALS = ("optimizer.lr", "seed", "data.held_out", "run.dir", "run.checkpoint_every", "run.eval_test")
+_KEYS_OF_TRIALS = ("name", "method", "is_baseline", "steps", "validation_losses")
 
 
 def path(name: str) -> Path:
@@ -29,6 +31,12 @@ def verdict(name: str) -> ComparisonVerdict:
     return ComparisonVerdict.model_validate(record(name) | {"text": []})
 
 
+def best_rates(name: str) -> dict[str, float]:
+    """Return each method's best learning rate for its longest run, which for a baseline decides the speed-up."""
+    rows = sorted(record(name)["rows"], key=lambda row: row["steps"])
+    return {row["method"]: min(row["validation_losses"], key=lambda trial: trial[1] or math.inf)[0] for row in rows}
+
+
 def store(name: str, folder: Path) -> None:
     """Store the verdict of a finished comparison, with the versions, and each row's settings and tuning trials."""
     entries = json.loads((folder / VERDICT_FILE).read_text())
@@ -41,6 +49,9 @@ def store(name: str, folder: Path) -> None:
         row["exchange"] = _exchange(runs[0])
         row["validation_losses"] = sorted((run.config["optimizer.lr"], run.summary.get("loss")) for run in own_trials)
     del entries["text"]  # it names the folder
+    if name.endswith("_tuning"):  # the study uses nothing but its trials
+        rows = (*entries["rows"], *entries["longer_rows"])
+        entries = {"rows": [{key: row[key] for key in _KEYS_OF_TRIALS} for row in rows]}
     environment = runs[0].environment
     versions = {"python": environment["python"], **environment["packages"]}
     path(name).write_text(report.compact_json(versions | entries))

@@ -29,12 +29,18 @@ def test_all_results_belong_to_the_study():
     assert sorted(file.stem for file in stored.FOLDER.iterdir()) == sorted(STORED)
 
 
-@pytest.mark.parametrize("name", [name for name in STORED if "--tune" in comparisons.comparison(name).options])
-def test_each_stored_learning_rate_is_the_best_and_inside_its_grid(name):
-    record = stored.record(name)
-    for row in record["rows"] + record["longer_rows"]:
+@pytest.mark.parametrize("name", [name for name in STORED if name.endswith("_tuning") or not name[0].isdigit()])
+def test_each_best_learning_rate_is_inside_its_grid(name):
+    for row in stored.record(name)["rows"]:
         losses = {rate: float("inf") if loss is None else loss for rate, loss in row["validation_losses"]}
-        assert min(losses) < row["tuned"]["optimizer.lr"] == min(losses, key=losses.get) < max(losses)
+        assert min(losses) < min(losses, key=losses.get) < max(losses)
+
+
+@pytest.mark.parametrize("name", [name for name in STORED if name.removesuffix("_seeds") in comparisons.CASES])
+def test_each_row_of_a_case_has_its_tuned_learning_rate(name):
+    verdict, rates = stored.verdict(name), comparisons.tuned_rates(name.removesuffix("_seeds"))
+    for row in verdict.rows + verdict.longer_rows:
+        assert row.tuned["optimizer.lr"] == rates[row.method], row.name
 
 
 @pytest.mark.slow
@@ -60,6 +66,8 @@ def test_a_comparison_is_stored_with_its_trials_and_the_python_version(tmp_path,
         [lr, json.loads(file.read_text())["loss"]] for lr, file in zip((0.01, 0.1), trials, strict=True)
     ]
     assert (record["python"], row["exchange"]["method"]) == (platform.python_version(), "none")
+    stored.store("digits_tuning", tmp_path / "a")
+    assert stored.best_rates("digits_tuning") == {"One GPU": row["tuned"]["optimizer.lr"]}
 
 
 @pytest.mark.slow
@@ -74,7 +82,7 @@ def test_a_comparison_without_tuning_is_stored(tmp_path, monkeypatch):
 def test_an_unknown_comparison_is_rejected(capsys):
     with pytest.raises(SystemExit) as ended:
         study.main(["2gbit"])
-    assert ended.value.code == 2 and "got 2gbit, expected some of 1gbit_equal_adamw" in capsys.readouterr().err
+    assert ended.value.code == 2 and "got 2gbit, expected some of muon, adamw" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("options", [[], ["--stdlib", sysconfig.get_path("stdlib")]], ids=["none", "this Python's"])

@@ -231,7 +231,8 @@ _TEMPLATES = [
         f"a slow network (under {FAST_LINK} copies per step), also with stragglers",
         "`{}`",
         lambda cluster: cluster.has_slow_link,
-        f"[First or tied]({_LANGUAGE_MODEL}) with Muon or orthogonalized AdamW, except in the row above",
+        f"[First or tied]({_LANGUAGE_MODEL}) with Muon or orthogonalized AdamW and"
+        " [four micro-batches](#micro-batches), except in the row above",
         exchange={"method": "gosgd", "rho": "auto", "compress": "modulo"},
     ),
     Recommendation(
