@@ -67,7 +67,8 @@ def test_a_comparison_is_stored_with_its_trials_and_the_python_version(tmp_path,
     ]
     assert (record["python"], row["exchange"]["method"]) == (platform.python_version(), "none")
     stored.store("digits_tuning", tmp_path / "a")
-    assert stored.best_rates("digits_tuning") == {"One GPU": row["tuned"]["optimizer.lr"]}
+    (_, low_rates_loss), (_, high_rates_loss) = row["validation_losses"]
+    assert stored.best_rates("digits_tuning") == {"One GPU": 0.01 if low_rates_loss < high_rates_loss else 0.1}
 
 
 @pytest.mark.slow
