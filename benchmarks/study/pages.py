@@ -53,7 +53,7 @@ def _cluster(case: str) -> str:
 
 
 def _gap(row: VerdictRow, reference: str) -> str:
-    """Return how far a row ends above DDP at equal tokens. A seed fixes the initial weights, so both have the same."""
+    """Return how far a row ends above DDP at equal tokens, counting only DDP's runs with the row's seeds."""
     paired = stored.verdict(reference).winner.scores[: len(row.scores)]
     return f"{row.score / fmean(paired) - 1:+.1%}"
 
