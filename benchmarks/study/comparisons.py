@@ -1,6 +1,6 @@
 """The commands of the language-model study. Each is one `gosgd compare` of a job in this folder."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,7 +31,7 @@ CODEC_TIMES = ("simulate.write_time=3ms", "simulate.merge_time=3ms")
 """Assumed for `modulo` and GPT-2: two passes at 1.5 TB/s, 32 MB over PCIe at 25 GB/s, and 0.1 ms for each block."""
 _SERVER_METHODS = ("easgd", "downpour")
 _GRIDS = {"muon": "optimizer.lr=0.032,0.064,...", "adamw": "optimizer.lr=0.016,0.032,..."}
-_KINDS = ("tuning", "seeds", "plain", "larger")
+_REFERENCES = ("muon", "adamw", "adamw_plain")
 
 
 class Comparison(NamedTuple):
@@ -48,7 +48,7 @@ class Comparison(NamedTuple):
 
 
 NAMES = (
-    *("muon", "adamw", "adamw_plain"),
+    *_REFERENCES,
     *(f"{case}_tuning" for case in _TUNED_CASES),
     *(f"{case}{suffix}" for case in CASES for suffix in ("", "_seeds")),
     *(f"{PLAIN_CASE}_plain", f"{LARGER_CASE}_larger"),
@@ -62,33 +62,59 @@ def optimizer_of(job: str) -> str:
 
 
 def comparison(name: str) -> Comparison:
-    job, _, kind = name.rpartition("_") if name.endswith(_KINDS) else (name, "", "")
-    optimizer = optimizer_of(job)
-    settings = [f"train.orthogonalize={optimizer == 'adamw' and kind != 'plain'}"]
-    grid = _tune([_GRIDS[optimizer]])
-    if job not in CASES:  # without a bandwidth, DDP takes all the steps
-        return Comparison(job, name, [*settings, "--methods", rows.DDP, "--seeds", "1" if kind else "3", *grid])
-    if kind == "tuning":
-        methods = [*_all_methods(job), *(() if job in _FASTER_LINK else _SERVER_METHODS)]
-        return Comparison(job, name, [*settings, "--methods", ",".join(methods), *grid])
-    if kind == "larger":
-        methods, rate = [rows.GOSGD, rows.ASYNC_DILOCO, rows.POWERSGD], tuned_rates(job)[rows.POWERSGD]
-        return Comparison(job, name, ["--methods", ",".join(methods)], (*SHRINK, f"optimizer.lr={rate}", *_LARGER))
+    if name in CASES:
+        return _tuned_comparison(name, [*_all_methods(name), *_SERVER_METHODS])
+    if name in _REFERENCES:
+        return _reference(name)
+    case, _, kind = name.rpartition("_")
+    return {"tuning": _tuning, "seeds": _three_seeds, "plain": _plain_adamw, "larger": _larger_model}[kind](case)
 
-    options = [*settings, *CODEC_TIMES, *_tune(_MICRO_BATCHES)]
-    if kind == "plain":  # with the methods that the rules of thumb name for plain AdamW
-        rate = stored.best_rates("adamw_plain")[rows.DDP]
-        methods = [rows.GOSGD, rows.THIS_JOB, rows.POWERSGD]
-        options = ["exchange={method: async_diloco, orthogonalize: auto}", *options, "--methods", ",".join(methods)]
-        return Comparison(job, name, options, (*SHRINK, f"optimizer.lr={rate}"))
-    options += _tune(_rate_options(job))
-    if kind == "seeds":
-        verdict = stored.verdict(job)
-        baseline = best_baseline(verdict).method
-        method = rows.THIS_JOB if baseline.endswith("(as configured)") else baseline
-        methods = [verdict.best, *verdict.ties, rows.WITH_ACCUMULATION.get(method, method)]
-        return Comparison(job, job, [*options, "--methods", ",".join(methods), "--seeds", "3"])
-    return Comparison(job, job, [*options, "--methods", ",".join([*_all_methods(job), *_SERVER_METHODS])])
+
+def _reference(name: str) -> Comparison:
+    """Return DDP at equal tokens. Its job has no bandwidth, so it takes all the steps."""
+    optimizer, _, plain = name.partition("_")
+    options = [_orthogonalization(name), *_methods([rows.DDP]), "--seeds", "1" if plain else "3"]
+    return Comparison(optimizer, name, [*options, *_tune([_GRIDS[optimizer]])])
+
+
+def _tuning(case: str) -> Comparison:
+    methods = _methods([*_all_methods(case), *(() if case in _FASTER_LINK else _SERVER_METHODS)])
+    grid = _tune([_GRIDS[optimizer_of(case)]])
+    return Comparison(case, f"{case}_tuning", [_orthogonalization(case), *methods, *grid])
+
+
+def _tuned_comparison(case: str, methods: Sequence[str], *options: str) -> Comparison:
+    own_values = _tune([*_MICRO_BATCHES, *_rate_options(case, methods)])
+    return Comparison(case, case, [_orthogonalization(case), *CODEC_TIMES, *own_values, *_methods(methods), *options])
+
+
+def _three_seeds(case: str) -> Comparison:
+    """Return the winners and the best baseline. They reuse the case's runs of the first seed."""
+    verdict = stored.verdict(case)
+    baseline = best_baseline(verdict).method
+    method = rows.THIS_JOB if baseline.endswith("(as configured)") else rows.WITH_ACCUMULATION.get(baseline, baseline)
+    return _tuned_comparison(case, [verdict.best, *verdict.ties, method], "--seeds", "3")
+
+
+def _plain_adamw(case: str) -> Comparison:
+    """Return the methods that the rules of thumb name for plain AdamW, at DDP's learning rate."""
+    name, rate = f"{case}_plain", stored.best_rates("adamw_plain")[rows.DDP]
+    settings = ["exchange={method: async_diloco, orthogonalize: auto}", _orthogonalization(name), *CODEC_TIMES]
+    options = [*settings, *_tune(_MICRO_BATCHES), *_methods([rows.GOSGD, rows.THIS_JOB, rows.POWERSGD])]
+    return Comparison(case, name, options, (*SHRINK, f"optimizer.lr={rate}"))
+
+
+def _larger_model(case: str) -> Comparison:
+    methods, rate = _methods([rows.GOSGD, rows.ASYNC_DILOCO, rows.POWERSGD]), tuned_rates(case)[rows.POWERSGD]
+    return Comparison(case, f"{case}_larger", methods, (*SHRINK, f"optimizer.lr={rate}", *_LARGER))
+
+
+def _orthogonalization(name: str) -> str:
+    return f"train.orthogonalize={name.endswith('adamw')}"
+
+
+def _methods(methods: Iterable[str]) -> list[str]:
+    return ["--methods", ",".join(methods)]
 
 
 def _all_methods(case: str) -> list[str]:
@@ -110,11 +136,11 @@ def tuned_rates(case: str) -> dict[str, float]:
     return (tuned_rates(_FASTER_LINK[case]) if case in _FASTER_LINK else {}) | stored.best_rates(f"{case}_tuning")
 
 
-def _rate_options(case: str) -> list[str]:
+def _rate_options(case: str, methods: Sequence[str]) -> list[str]:
     """Return a rate for each row. `--tune` has no name for the job's own row, nor for one GPU with accumulation."""
     rates = tuned_rates(case)
     shared = rates[f"{rows.ONE_GPU} (accumulation)"]
-    named = (*rows.DEFAULT_ROWS, *(rows.METHOD_NAMES[method] for method in _SERVER_METHODS))
+    named = [*rows.select_rows(methods), *(rows.DEFAULT_ROWS if rows.DEFAULT in methods else ())]
     own = (f"{method}:optimizer.lr={rate}" for method, rate in rates.items() if method in named and rate != shared)
     return [f"optimizer.lr={shared}", *own]
 

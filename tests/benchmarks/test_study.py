@@ -43,6 +43,13 @@ def test_each_row_of_a_case_has_its_tuned_learning_rate(name):
         assert row.tuned["optimizer.lr"] == rates[row.method], row.name
 
 
+@pytest.mark.parametrize("name", [name for name in STORED if name.removesuffix("_seeds") in comparisons.CASES])
+def test_a_case_gives_values_only_to_its_own_rows(name):
+    """Otherwise `gosgd compare` would refuse the command."""
+    named = {option.partition(":")[0] for option in comparisons.comparison(name).options if ":" in option}
+    assert {"GoSGD"} <= named <= {row.method for row in stored.verdict(name).rows}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("case", comparisons.CASES)
 @pytest.mark.in_ci("120mbit_stragglers_adamw")
