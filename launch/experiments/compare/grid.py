@@ -45,6 +45,16 @@ class Grid(NamedTuple):
         points = math.prod(map(len, self.values.values()))
         return points if points > 1 else 0
 
+    def check_rows(self, variants: dict[str, Settings]) -> None:
+        """Raise `UserError` unless all values fit a comparison whose rows have these settings."""
+        if unused := [row for row in self.rows if row not in variants]:
+            raise UserError(
+                f"--tune: got a value for {unused[0]}, expected one of the rows {', '.join(variants)}; remove the"
+                " value, or add its row to --methods"
+            )
+        for method, settings in variants.items():
+            self.own_values(method, settings)
+
     def own_values(self, method: str, settings: Settings) -> Settings:
         """Return a row's own values. Raises `UserError` if a tuned value would replace one of the row's `settings`."""
         own = self.rows.get(method, {})

@@ -352,7 +352,7 @@ def _how_to_train(findings: Findings, settings: Settings, job_file: Path) -> Ite
     winner, path = findings.winner, shlex.quote(str(job_file))
     if findings.tuned and (findings.real.is_shrunken or findings.is_stand_in):
         yield (
-            f"{winner.name} was tuned to {_as_overrides(findings.tuned)} in the trials. The real job keeps its own,"
+            f"{winner.name} was compared with {_as_overrides(findings.tuned)}. The real job keeps its own,"
             " because the best values depend on the model's size and the duration."
         )
     if not findings.is_valid:

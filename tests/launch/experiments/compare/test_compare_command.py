@@ -320,6 +320,13 @@ def test_a_row_with_its_own_value_has_no_trials():
 
 
 @pytest.mark.slow
+def test_a_value_for_a_row_that_is_not_trained_is_refused_before_the_rows_train():
+    _, _, err = compare("--methods=async_diloco,none", "--tune", "diloco:loop.lr=0.3", code=2)
+    assert "--tune: got a value for DiLoCo, expected one of the rows Async DiLoCo, No communication" in err
+    assert not list(Path("runs/job").glob("*seed*"))
+
+
+@pytest.mark.slow
 def test_tuning_does_not_replace_the_global_batch_of_a_baseline(capfd):
     cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=4", "--methods=DDP"
     job = "digits", "train={steps: 4, orthogonalize: false}", "model={name: mlp}"

@@ -100,9 +100,7 @@ def test_a_loop_is_timed_as_its_real_model_which_is_never_allocated_and_is_launc
     assert row["simulated_seconds"] / row["steps"] == pytest.approx(1, rel=0.01), "the backward pass hides 0.51 s"
     assert row["bytes_sent"] == pytest.approx(row["steps"] * real_bytes, rel=0.01)
     assert "2 workers, 6.4 GB, 100 Gbit/s" in verdict["text"][0]
-    assert (
-        f"tuned to loop.lr={row['tuned']['loop.lr']} in the trials. The real job keeps its own" in verdict["text"][-2]
-    )
+    assert f"compared with loop.lr={row['tuned']['loop.lr']}. The real job keeps its own" in verdict["text"][-2]
 
     expected = yaml.safe_load(LOOP_JOB) | {"exchange": {"method": "fully_sync"}}
     expected["run"] |= {"workers": 2, "nodes": 2, "dir": "runs/job-best"}
