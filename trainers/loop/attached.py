@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gosgd.gossip import BalancedSync, Exchange, GoSGD
+from gosgd.gossip import BalancedSync, Exchange
 from gosgd.gossip.communication.recorder import Recorder
 from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits
 from gosgd.trainers.loop.context import LoopContext
@@ -21,6 +21,8 @@ from gosgd.trainers.worker.replicated_state import ReplicatedState
 from gosgd.trainers.worker.services import WorkerServices
 from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.trainers.worker_assembly import WorkerAssembly, create_profiler, worker_options
+
+_EXCHANGES_WITHIN_STEPS_SINCE = 15  # a version of the run directory
 
 
 class LoopStopped(BaseException):
@@ -61,7 +63,9 @@ class AttachedLoop:
             state.replication = self._replication
         for optimizer in state.optimizers:
             assembly.overlap(optimizer)
-        if isinstance(self.exchange, GoSGD) and self._replication is None:  # replicas share weights once per step
+        # Replicas share their weights only once per step.
+        may_exchange = self._replication is None and context.directory.first_version() >= _EXCHANGES_WITHIN_STEPS_SINCE
+        if self.exchange is not None and may_exchange:
             self.micro_batches.exchange = self.exchange.between_micro_batches
         return self._wrap(modules)
 

@@ -1,5 +1,6 @@
 """GoSGD exchanges weights between the micro-batches of a step."""
 
+import json
 from pathlib import Path
 
 import numpy as np
@@ -34,6 +35,15 @@ def test_micro_batches_see_the_messages_that_have_arrived_if_the_loop_allows_it(
     np.testing.assert_allclose(seen(exchange=exchange), expected(stale_micro_batches))
     assert weights("run")["weight"].item() == pytest.approx(1.5 * STEPS)
     assert summary("run")["simulated_seconds"] == pytest.approx(STEPS)
+
+
+@pytest.mark.slow
+def test_a_run_of_an_earlier_release_still_exchanges_once_per_step():
+    seen("train.steps=2")
+    environment = Path("run/env.json")
+    environment.write_text(json.dumps(json.loads(environment.read_text()) | {"first_format_version": 14}))
+    resumed = seen("--resume=auto")[:, 2:]
+    assert resumed.size and not np.ptp(resumed, axis=2).any()
 
 
 @pytest.mark.slow
