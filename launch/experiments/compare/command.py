@@ -111,7 +111,7 @@ def _train(study: Study, real: RealJob, selected: Sequence[str], options: Option
 
 def _train_stages(stages: Stages, found: JobProbe, real: RealJob, selected: Sequence[str]) -> Findings:
     planner = found.planner
-    stages.study.grid.check_rows({row.method: planner.variant(row) for row in planner.rows(selected)})
+    stages.check_grid(selected)
     optimizer_trials = stages.choose_optimizer()
     print_message(f"training each row for {format_duration(planner.budget_s)} of simulated time")
     rows = planner.rows(selected)

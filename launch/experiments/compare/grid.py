@@ -35,6 +35,8 @@ class Grid(NamedTuple):
             shared[key] = values
             if "..." in texts:
                 open_keys.append(key)
+        for row, own in rows.items():
+            _check_equal_terms(row, own, job)
         if arguments and job.config.loop is not None:
             check_tuning_of_loop(job.config.loop.path)
         return cls(shared, open_keys, rows)
@@ -45,15 +47,13 @@ class Grid(NamedTuple):
         points = math.prod(map(len, self.values.values()))
         return points if points > 1 else 0
 
-    def check_rows(self, variants: dict[str, Settings]) -> None:
-        """Raise `UserError` unless all values fit a comparison whose rows have these settings."""
-        if unused := [row for row in self.rows if row not in variants]:
+    def check_rows(self, methods: Sequence[str]) -> None:
+        """Raise `UserError` if a row that has its own values is not among those of the comparison."""
+        if unused := [row for row in self.rows if row not in methods]:
             raise UserError(
-                f"--tune: got a value for {unused[0]}, expected one of the rows {', '.join(variants)}; remove the"
+                f"--tune: got a value for {unused[0]}, expected one of the rows {', '.join(methods)}; remove the"
                 " value, or add its row to --methods"
             )
-        for method, settings in variants.items():
-            self.own_values(method, settings)
 
     def own_values(self, method: str, settings: Settings) -> Settings:
         """Return a row's own values. Raises `UserError` if a tuned value would replace one of the row's `settings`."""
@@ -78,6 +78,22 @@ def _checked_values(key: str, texts: Sequence[str], job: LoadedConfig[RunConfig]
     if "..." in texts and (len(texts) < 3 or not all(type(value) in (int, float) and value > 0 for value in values)):
         raise UserError(f"--tune: got {key}={','.join(texts)}, expected several positive numbers before ...")
     return values
+
+
+def _check_equal_terms(row: str, values: Settings, job: LoadedConfig[RunConfig]) -> None:
+    """Raise `UserError` if a row's own values would give it another optimizer, or other work in the same time."""
+    if "train.orthogonalize" in values:
+        raise UserError(
+            f"--tune: got train.orthogonalize for {row} alone, expected the same optimizer in all rows; set it in the"
+            " job"
+        )
+    runs = job.config, with_values(job, values).config
+    usual, own = (getattr(run.data, "batch_size", 1) * run.train.grad_accum_steps for run in runs)
+    if own != usual and job.config.loop is None:  # a loop names its batch size as it likes
+        raise UserError(
+            f"--tune: got {own} samples per step for {row}, expected the job's {usual}, because a step takes the same"
+            " simulated time; keep the product of data.batch_size and train.grad_accum_steps"
+        )
 
 
 def _checked_row(name: str, key: str, texts: Sequence[str]) -> str:

@@ -8,7 +8,7 @@ from gosgd.configs.loader import with_values
 from gosgd.launch.errors import print_message
 from gosgd.launch.experiments.compare.probe import JobProbe
 from gosgd.launch.experiments.compare.results import OUTRUN, Result, find_winner
-from gosgd.launch.experiments.compare.rows import ONE_GPU, Row
+from gosgd.launch.experiments.compare.rows import ONE_GPU, WITH_ACCUMULATION, Row
 from gosgd.launch.experiments.compare.study import Outcome, Study, StudyInterrupted
 from gosgd.launch.experiments.sweep.combinations import Settings
 
@@ -30,6 +30,18 @@ class Stages:
     def finished(self) -> list[Result]:
         """The rows that have a score so far."""
         return list({result.name: result for result in self._trained.values() if result.score is not None}.values())
+
+    def check_grid(self, selected: Sequence[str]) -> None:
+        """Raise `UserError` if a value of `--tune` does not fit a row, or a baseline's longer runs."""
+        grid, planner = self.study.grid, self.planner
+        if not grid.values and not grid.rows:
+            return
+        rows = planner.rows(selected)
+        grid.check_rows([row.method for row in rows])
+        baselines = [row.method for row in rows if row.is_baseline]
+        baselines += [method for method, base in WITH_ACCUMULATION.items() if base in baselines]
+        for row in (*rows, *(planner.row(method, factor=2) for method in baselines)):
+            grid.own_values(row.method, planner.variant(row))
 
     def choose_optimizer(self) -> list[Result]:
         """Give all rows `train.orthogonalize` if it clearly helps one GPU. Return the trials without and with it."""
@@ -111,10 +123,11 @@ class Stages:
                 study.grids.setdefault(name, {})[key] = [value]
 
     def _key(self, row: Row) -> str:
+        settings = self.planner.variant(row) | self.study.grid.rows.get(row.method, {})
         try:
-            return with_values(self.planner.job, self.planner.variant(row)).config.model_dump_json()
+            return with_values(self.planner.job, settings).config.model_dump_json()
         except ValueError:  # the study reports why the row cannot run
-            return repr(self.planner.variant(row))
+            return repr(settings)
 
     def _corrected(self, result: Result) -> Row | None:
         """Return the row with its measured step time, if it has missed its budget and other steps would fit better."""

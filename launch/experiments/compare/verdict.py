@@ -76,9 +76,13 @@ class Findings:
 
     @property
     def has_tuned_rate(self) -> bool:
-        """Whether a learning rate was tuned. If a loop names its own differently, any of its options may be that."""
+        """Whether each row has a tuned learning rate. If a loop names its own differently, any option may be that."""
         rates = _learning_rates(self.planner.job.config)
-        return any(key in rates or key.endswith(_RATE_KEYS) or not rates for key in self.tuned)
+        results = (one for one in (*self.results, *self.longer) if one.outcome.runs and not one.row.is_control)
+        return all(
+            any(key in rates or key.endswith(_RATE_KEYS) or not rates for key in result.outcome.runs[0].tuning.values)
+            for result in results
+        )
 
 
 def make_table(found: JobProbe, results: Sequence[Result], longer: Sequence[Result]) -> RowTable:

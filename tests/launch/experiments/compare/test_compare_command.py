@@ -320,6 +320,14 @@ def test_a_row_with_its_own_value_has_no_trials():
 
 
 @pytest.mark.slow
+def test_a_rate_for_one_row_sets_it_apart_and_leaves_the_speed_up_provisional():
+    verdict, out, _ = compare("train.steps=10", "--methods=this job,gosgd", "--tune", "gosgd:loop.lr=0.3")
+    tuned = {row["name"]: row["tuned"] for row in verdict["rows"]}
+    assert tuned == {"GoSGD": {"loop.lr": 0.3}, "GoSGD (as configured)": {}}
+    assert verdict["best"] == "GoSGD" and verdict["provisional"] and "rate not tuned" in out
+
+
+@pytest.mark.slow
 def test_a_value_for_a_row_that_is_not_trained_is_refused_before_the_rows_train():
     _, _, err = compare("--methods=async_diloco,none", "--tune", "diloco:loop.lr=0.3", code=2)
     assert "--tune: got a value for DiLoCo, expected one of the rows Async DiLoCo, No communication" in err
@@ -327,11 +335,22 @@ def test_a_value_for_a_row_that_is_not_trained_is_refused_before_the_rows_train(
 
 
 @pytest.mark.slow
-def test_tuning_does_not_replace_the_global_batch_of_a_baseline(capfd):
-    cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=4", "--methods=DDP"
+@pytest.mark.parametrize(
+    ("method", "tuned", "message"),
+    [
+        ("DDP", "data.batch_size=8,16", "got data.batch_size, which the comparison sets for DDP"),
+        ("one gpu", "one gpu:optimizer.schedule.warmup=1", "warmup, which the comparison sets for One GPU"),
+        ("one gpu", "train.grad_accum_steps=1,2", "which the comparison sets for One GPU (accumulation)"),
+        ("gosgd", "gosgd:train.grad_accum_steps=4", "got 64 samples per step for GoSGD, expected the job's 16"),
+        ("gosgd", "gosgd:train.orthogonalize=true", "expected the same optimizer in all rows"),
+    ],
+)
+def test_tuning_that_would_make_the_rows_unequal_is_refused_before_they_train(method, tuned, message, capfd):
+    cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=4", f"--methods={method}"
     job = "digits", "train={steps: 4, orthogonalize: false}", "model={name: mlp}"
-    assert forked(["compare", *job, *cluster, "--tune", "data.batch_size=8,16"]) == 2
-    assert "got data.batch_size, which the comparison sets for DDP" in capfd.readouterr().err
+    assert forked(["compare", *job, "optimizer.schedule={name: cosine, warmup: 2}", *cluster, "--tune", tuned]) == 2
+    assert message in capfd.readouterr().err
+    assert not list(Path("runs").glob("*/*seed*"))
 
 
 @pytest.mark.slow
