@@ -189,25 +189,9 @@ _TEMPLATES = [
         " without orthogonalized updates",
         "`{}`, or `gosgd run --exchange method=async_diloco`",
         lambda cluster: cluster.has_slow_link and cluster.workers <= MOST_DILOCO_WORKERS,
-        f"[Ahead of all baselines]({_LANGUAGE_MODEL}#adamw) with orthogonalized AdamW; not measured with plain"
-        " AdamW or SGD",
+        f"[First with plain AdamW]({_LANGUAGE_MODEL}#plain-adamw); not measured with SGD",
         optimizers=("adam", "adamw", "sgd"),
         exchange={"method": "async_diloco"},
-    ),
-    Recommendation(
-        f"a slow network of at least {VERY_SLOW_LINK} copies per step, equally fast workers, and Adam(W) without"
-        " orthogonalized updates",
-        "DDP with PowerSGD: `{}`",
-        lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
-        f"[The best baseline]({_LANGUAGE_MODEL}#adamw) with orthogonalized AdamW; not measured with plain AdamW",
-        stragglers="none",
-        n_formula=(
-            f", where N is the highest rank up to {_POWERSGD_RANKS[-1]} whose all-reduces take at most half a step."
-            " `gosgd explain` finds it if it knows the model's shapes"
-        ),
-        optimizers=("adam", "adamw"),
-        exchange=_powersgd_settings("N"),
-        fitted=lambda cluster: _powersgd_settings(cluster.powersgd_rank or "N"),
     ),
     Recommendation(
         f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_WORKERS} equally fast"
@@ -234,6 +218,20 @@ _TEMPLATES = [
         f"[First or tied]({_LANGUAGE_MODEL}) with Muon or orthogonalized AdamW and"
         " [four micro-batches](#micro-batches), except in the row above",
         exchange={"method": "gosgd", "rho": "auto", "compress": "modulo"},
+    ),
+    Recommendation(
+        f"a slow network of at least {VERY_SLOW_LINK} copies per step, if all workers must keep the same weights",
+        "DDP with PowerSGD: `{}`",
+        lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
+        f"[The best baseline]({_LANGUAGE_MODEL}) at 1 Gbit/s, but behind GoSGD and `async_diloco`",
+        stragglers="none",
+        n_formula=(
+            f", where N is the highest rank up to {_POWERSGD_RANKS[-1]} whose all-reduces take at most half a step."
+            " `gosgd explain` finds it if it knows the model's shapes"
+        ),
+        optimizers=("adam", "adamw"),  # with Muon, it would otherwise come before `async_diloco`
+        exchange=_powersgd_settings("N"),
+        fitted=lambda cluster: _powersgd_settings(cluster.powersgd_rank or "N"),
     ),
     Recommendation(
         "a slow network and N identical GPUs per host",

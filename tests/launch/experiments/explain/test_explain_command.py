@@ -228,7 +228,7 @@ def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkey
         (1.4, "--workers 2", ["async_diloco", "modulo", "powersgd"]),
         (1.25, "--workers 4 --hosts 2", ["async_diloco", "modulo", "powersgd", "train.replicate"]),
         (0.25, "--workers 17 optimizer.name=adamw", ["modulo", "powersgd", "orthogonalize"]),
-        (0.25, "--workers 17 optimizer.name=adamw train.init_from=weights.pt", ["powersgd", "modulo"]),
+        (0.25, "--workers 17 optimizer.name=adamw train.init_from=weights.pt", ["modulo", "powersgd"]),
         (
             0.25,
             "--workers 17 optimizer.name=adamw simulate.step_time=1 simulate.jitter=0.7",
