@@ -73,6 +73,7 @@ __all__ = [
     "StreamingDiLoCo",
     "UpdateRule",
     "attach",
+    "between_micro_batches",
     "build",
     "consensus_error",
     "consensus_of",
@@ -175,6 +176,20 @@ def attach(
         hooks.watch(optim)
     hooks.step_after(optimizers[-1])
     return exchange
+
+
+def between_micro_batches(exchange: Exchange | ReplicatedExchange) -> None:
+    """Let GoSGD exchange during gradient accumulation, so that the later micro-batches see fresher weights.
+
+    Call it after each backward pass of a step but the last, when no autograd graph needs the weights any more. It does
+    nothing with other methods, without `overlap`, in an optimizer's closure, and with several optimizers, an update
+    rule, a trace, or a sharded or replicated model.
+
+    Args:
+        exchange: the result of `attach` or `build`.
+    """
+    if isinstance(exchange, GoSGD):
+        exchange.between_micro_batches()
 
 
 def _has_master_copies(models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> bool:

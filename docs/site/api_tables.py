@@ -16,7 +16,7 @@ _MEMBERS = {
         ":members:",
         ":private-members: _leave, _stay, _weights_ready, _open_transport",
     ],
-    "gosgd.GoSGD": [":members: rho, between_micro_batches"],
+    "gosgd.GoSGD": [":members: rho"],
     "gosgd.AsyncDiLoCo": [":members: base, period"],
     "gosgd.BalancedSync": [":members: compute_gradient, share, no_sync"],
     "gosgd.gossip.rules.choco.Choco": [":members: encode, decode"],

@@ -223,9 +223,6 @@ class Exchange(ABC):
         self.guard.recovery.optimizers.add(optimizer)
         self.hooks.follow(optimizer)
 
-    def between_micro_batches(self) -> None:  # noqa: B027
-        """Call this after each backward pass of a step but the last. Of the built-in methods, only GoSGD uses it."""
-
     def answer(self) -> None:  # noqa: B027
         """Override this no-op to handle peers' messages while training is paused. It may change the weights."""
 

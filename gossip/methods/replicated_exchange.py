@@ -97,9 +97,6 @@ class ReplicatedExchange(Replication):
                 " over process_group; use `model = exchange.wrap(model)` and run the forward pass on the wrapped model"
             )
 
-    def between_micro_batches(self) -> None:
-        """Do nothing, because the processes of a worker share their weights only once per step."""
-
     def answer(self) -> None:
         """Merge weights received from peers into the model while training is paused."""
         self.on_first(lambda exchange: exchange.answer())

@@ -1,13 +1,14 @@
 """Connects the modules that a training loop has attached to the exchange and to the worker's services."""
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gosgd.gossip import BalancedSync, Exchange
+from gosgd.gossip import BalancedSync, Exchange, between_micro_batches
 from gosgd.gossip.communication.recorder import Recorder
 from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits
 from gosgd.trainers.loop.context import LoopContext
@@ -63,10 +64,10 @@ class AttachedLoop:
             state.replication = self._replication
         for optimizer in state.optimizers:
             assembly.overlap(optimizer)
-        # Replicas share their weights only once per step.
-        may_exchange = self._replication is None and context.directory.first_version() >= _EXCHANGES_WITHIN_STEPS_SINCE
-        if self.exchange is not None and may_exchange:
-            self.micro_batches.exchange = self.exchange.between_micro_batches
+        is_replicated = self._replication is not None  # replicas share their weights only once per step
+        is_older_run = context.directory.first_version() < _EXCHANGES_WITHIN_STEPS_SINCE
+        if self.exchange is not None and not is_replicated and not is_older_run:
+            self.micro_batches.exchange = partial(between_micro_batches, self.exchange)
         return self._wrap(modules)
 
     def _wrap(self, modules: Sequence[nn.Module]) -> Any:

@@ -126,11 +126,7 @@ class GoSGD(VectorGossip):
         return is_allowed and not self._lr_scaling.measures_updates and self.status.state == State.ACTIVE
 
     def between_micro_batches(self) -> None:
-        """Exchange during gradient accumulation, so that the later micro-batches see fresher weights.
-
-        Call it after a backward pass, when no autograd graph needs the weights any more. It does nothing without
-        `overlap`, in an optimizer's closure, and with several optimizers, an update rule, a trace or a sharded model.
-        """
+        """Implement `gosgd.between_micro_batches`."""
         self.snapshots.raise_if_consensus_loaded("a step")
         if not self._can_merge_early() or self._rule is not None or self.job.shard is not None:
             return

@@ -88,7 +88,7 @@ def distance_to_one_process(method, **options):
     wrapped = exchange.wrap(model)
     for _ in range(10):
         batches = [torch.randn(32, 20, generator=generator) for generator in generators]
-        exchange.between_micro_batches()  # a script that was written for GoSGD
+        gosgd.between_micro_batches(exchange)  # a script that was written for GoSGD
         update(wrapped, optimizer, batches[rank])
         exchange.step()
         update(reference, reference_optimizer, torch.cat(batches))
