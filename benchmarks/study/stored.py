@@ -33,8 +33,11 @@ def verdict(name: str) -> ComparisonVerdict:
 
 def best_rates(name: str) -> dict[str, float]:
     """Return each method's best learning rate for its longest run, which for a baseline decides the speed-up."""
-    rows = sorted(record(name)["rows"], key=lambda row: row["steps"])
-    return {row["method"]: min(row["validation_losses"], key=lambda trial: trial[1] or math.inf)[0] for row in rows}
+    rates = {}
+    for row in sorted(record(name)["rows"], key=lambda row: row["steps"]):  # a longer run replaces a shorter one
+        losses = {rate: loss or math.inf for rate, loss in row["validation_losses"]}  # a failed trial has no loss
+        rates[row["method"]] = min(losses, key=losses.__getitem__)
+    return rates
 
 
 def store(name: str, folder: Path) -> None:

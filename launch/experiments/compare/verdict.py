@@ -78,11 +78,13 @@ class Findings:
     def has_tuned_rate(self) -> bool:
         """Whether each row has a tuned learning rate. If a loop names its own differently, any option may be that."""
         rates = _learning_rates(self.planner.job.config)
-        results = (one for one in (*self.results, *self.longer) if one.outcome.runs and not one.row.is_control)
-        return all(
-            any(key in rates or key.endswith(_RATE_KEYS) or not rates for key in result.outcome.runs[0].tuning.values)
-            for result in results
-        )
+
+        def may_be_rate(key: str) -> bool:
+            return not rates or key in rates or key.endswith(_RATE_KEYS)
+
+        trained = (one for one in (*self.results, *self.longer) if one.outcome.runs and not one.row.is_control)
+        tuned_keys_by_row = (result.outcome.runs[0].tuning.values for result in trained)
+        return all(any(map(may_be_rate, keys)) for keys in tuned_keys_by_row)
 
 
 def make_table(found: JobProbe, results: Sequence[Result], longer: Sequence[Result]) -> RowTable:
