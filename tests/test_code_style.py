@@ -20,7 +20,8 @@ ROOT = Path(__file__).parent.parent
     [
         [sys.executable, "-m", "ruff", "check"],
         [sys.executable, "-m", "ruff", "format", "--check"],
-        pytest.param([sys.executable, "-m", "mypy"], marks=pytest.mark.slow),
+        # Without a cache, and beside other tests and the compiler, mypy can exceed the usual ten minutes.
+        pytest.param([sys.executable, "-m", "mypy"], marks=[pytest.mark.slow, pytest.mark.timeout(1800)]),
         pytest.param(
             [sys.executable, "-c", "from importlinter.cli import lint_imports_command as lint; lint()"],
             marks=pytest.mark.slow,
