@@ -14,7 +14,7 @@ from support.remote_workers import KEY, Link, hosts_of
 from torch.distributed import HashStore, TCPStore
 
 from gosgd.extras.run.ranks import board_link
-from gosgd.extras.run.ranks.board import Board
+from gosgd.extras.run.ranks.board import Board, only_for
 from gosgd.extras.run.ranks.board_link import BoardLink
 from gosgd.extras.run.ranks.signed_channel import SignedChannel
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
@@ -51,6 +51,10 @@ class Process:
 
     def queued(self):
         return sum(len(sender._queue or ()) for sender in self.link._senders.values())
+
+    def has_compared_with(self, hosts):
+        senders = self.link._record_senders()
+        return len(senders) == hosts and all(sender.is_idle.is_set() for sender in senders)
 
     def close(self, timeout_s, dead_ranks=()):
         self.link.close(timeout_s, dead_ranks)
@@ -127,7 +131,9 @@ def test_a_record_has_its_exact_time_as_soon_as_it_appears(tmp_path):
 
 @pytest.mark.slow
 def test_changes_reach_all_other_hosts_in_their_order(job):
-    sender, *_ = job.start(0, job.a), job.start(1, job.b), job.start(2, job.b), job.start(3, job.c)
+    processes = sender, *_ = job.start(0, job.a), job.start(1, job.b), job.start(2, job.b), job.start(3, job.c)
+    # A connection that begins later would pass on the sender's records; see the next test.
+    until(lambda: all(process.ask("has_compared_with", 2) for process in processes))
     sender.ask("change", ("put", "gone", b"x"), ("replace", "state", b"old"))
     deliver(sender, "first", job.b, job.c)
     names = [f"record-{number * 37 % 100}" for number in range(100)]
@@ -137,6 +143,22 @@ def test_changes_reach_all_other_hosts_in_their_order(job):
     for board in (job.b, job.c):
         assert in_order(board) == ["first", *names, "state", "last"]
         assert [board.get(name) for name in [*names, "state"]] == [name.encode() for name in [*names, "new"]]
+
+
+@pytest.mark.slow
+def test_a_replacement_still_arrives_after_a_third_host_has_passed_on_a_later_record(job):
+    link = job.narrow_link_to(job.start(0, job.c))
+    author, _ = job.start(1, job.a), job.start(2, job.b)
+    author.ask("change", ("replace", "state", b"old"))
+    deliver(author, "first", job.b, job.c)
+    link.allowed = 100_000
+    author.ask("change", ("put", only_for("c", "large"), bytes(8 * LARGE)), ("replace", "state", b"new"))
+    deliver(author, "last", job.b)
+    job.start(3, job.b)
+    until(lambda: job.c.has("last"))
+    assert job.c.get("state") == b"old"
+    link.allowed = float("inf")
+    until(lambda: job.c.get("state") == b"new")
 
 
 RECENT, SEGMENT = "journal-0-recent-0", "journal-0-segment-0"

@@ -8,6 +8,9 @@ Only a record's latest state is replicated. A record that is removed before it i
 `put` the same name, each keeps its own content. Do not reuse a removed name, because removals are sent again on new
 connections.
 
+A new connection also passes on the records of third hosts, but not their replacements. So a record may arrive before a
+replacement that its author made earlier: poll a mutable record, and do not infer its content from another record.
+
 Journals are most of the traffic, so a process sends its journal to a single *backup host*, and other processes fetch it
 on demand. On exit, a process sends its journal to all hosts, because they may still write a checkpoint.
 """
