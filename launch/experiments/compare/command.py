@@ -87,7 +87,7 @@ def _train(study: Study, real: RealJob, selected: Sequence[str], options: Option
     probe_folder = SweepFolder(study.folder.path / ".probe")
     probe_folder.ignore_changed_files = study.folder.ignore_changed_files
     short_study = replace(study, folder=probe_folder, seeds=1, grid=Grid({}), variants={}, later_work=math.inf)
-    found = probe(short_study, real, study.began_before(_VALIDATES_SINCE))
+    found = probe(short_study, real, study.grid, study.began_before(_VALIDATES_SINCE))
     if options.cluster_file is not None:
         options.cluster_file.check_model(real.model.nbytes if real.model else found.planner.trained.vector.nbytes)
     study.job, study.split = found.planner.job, found.split

@@ -1,7 +1,7 @@
 """The values of `--tune`: those that all rows try, and those that one row takes without a search."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from gosgd.configs.loader import LoadedConfig, with_values
@@ -36,7 +36,11 @@ class Grid(NamedTuple):
             if "..." in texts:
                 open_keys.append(key)
         for row, own in rows.items():
-            _check_equal_terms(row, own, job)
+            if "train.orthogonalize" in own:
+                raise UserError(
+                    f"--tune: got train.orthogonalize for {row} alone, expected the same optimizer in all rows; set it"
+                    " in the job"
+                )
         if arguments and job.config.loop is not None:
             check_tuning_of_loop(job.config.loop.path)
         return cls(shared, open_keys, rows)
@@ -54,6 +58,17 @@ class Grid(NamedTuple):
                 f"--tune: got a value for {unused[0]}, expected one of the rows {', '.join(methods)}; remove the"
                 " value, or add its row to --methods"
             )
+
+    def check_samples(self, usual: int, samples_with: Callable[[Settings], int]) -> None:
+        """Raise `UserError` if a value changes the `usual` samples per step. `samples_with` returns 0 if unknown."""
+        shared = [{key: value} for key, values in self.values.items() for value in values]
+        for settings in (*shared, *self.rows.values()):
+            if (samples := samples_with(settings)) not in (0, usual):
+                words = " ".join(f"{key}={value}" for key, value in settings.items())
+                raise UserError(
+                    f"--tune: got {samples} samples per step with {words}, expected the job's {usual}, because a step"
+                    " takes the same simulated time; compare another batch size separately, with its own --step-time"
+                )
 
     def own_values(self, method: str, settings: Settings) -> Settings:
         """Return a row's own values. Raises `UserError` if a tuned value would replace one of the row's `settings`."""
@@ -78,22 +93,6 @@ def _checked_values(key: str, texts: Sequence[str], job: LoadedConfig[RunConfig]
     if "..." in texts and (len(texts) < 3 or not all(type(value) in (int, float) and value > 0 for value in values)):
         raise UserError(f"--tune: got {key}={','.join(texts)}, expected several positive numbers before ...")
     return values
-
-
-def _check_equal_terms(row: str, values: Settings, job: LoadedConfig[RunConfig]) -> None:
-    """Raise `UserError` if a row's own values would give it another optimizer, or other work in the same time."""
-    if "train.orthogonalize" in values:
-        raise UserError(
-            f"--tune: got train.orthogonalize for {row} alone, expected the same optimizer in all rows; set it in the"
-            " job"
-        )
-    runs = job.config, with_values(job, values).config
-    usual, own = (getattr(run.data, "batch_size", 1) * run.train.grad_accum_steps for run in runs)
-    if own != usual and job.config.loop is None:  # a loop names its batch size as it likes
-        raise UserError(
-            f"--tune: got {own} samples per step for {row}, expected the job's {usual}, because a step takes the same"
-            " simulated time; keep the product of data.batch_size and train.grad_accum_steps"
-        )
 
 
 def _checked_row(name: str, key: str, texts: Sequence[str]) -> str:

@@ -11,6 +11,7 @@ from gosgd.configs.loader import LoadedConfig, flatten, with_values
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.errors import RunFailedError
+from gosgd.launch.experiments.compare.grid import Grid
 from gosgd.launch.experiments.compare.planner import JobTraits, Planner, one_gpu_settings
 from gosgd.launch.experiments.compare.real_job import RealJob
 from gosgd.launch.experiments.compare.rows import NO_COMMUNICATION, ONE_GPU, duration_settings
@@ -58,9 +59,9 @@ class JobProbe(NamedTuple):
     rates: RateCurve | None
 
 
-def probe(study: Study, real: RealJob, is_earlier: bool) -> JobProbe:
+def probe(study: Study, real: RealJob, grid: Grid, is_earlier: bool) -> JobProbe:
     """Try the study's job without communication. A comparison that `is_earlier` keeps the rules of its release."""
-    return _Prober(study, real, is_earlier).run()
+    return _Prober(study, real, is_earlier).run(grid)
 
 
 def global_batch(outcome: Outcome) -> int:
@@ -97,12 +98,13 @@ class _Prober:
             # A loop may divide by its number of epochs. Their real length is not known before the first trial.
             self._short |= {"train.schedule_steps": math.ceil(epochs * _LOOP_STEPS), "train.epoch_steps": _LOOP_STEPS}
 
-    def run(self) -> JobProbe:
+    def run(self, grid: Grid) -> JobProbe:
         run, layout = self._run, _merged_layout(self._run)
         main, solo, layout = self._try_loop(layout) if run.loop else (self._try_built_in(), Outcome(), layout)
         if main.problem:
             error = RunFailedError if main.has_failed else UserError
             raise error(f"a trial of {self._short['train.steps']} steps {main.problem}")
+        self._check_samples(grid, solo)
         result = main.runs[0]
         metric = ranking_metric(result, run)
         if metric is None or result.figures.get(metric.name) is None:
@@ -136,6 +138,15 @@ class _Prober:
 
     def _train(self, name: str, settings: Settings) -> Outcome:
         return self._study.train({name: self._short | settings})[name]
+
+    def _check_samples(self, grid: Grid, solo: Outcome) -> None:
+        """Check that the tuned values keep the batch size. A loop names it as it likes, so only trials show it."""
+        job = self._study.job
+        if self._run.loop is None:
+            grid.check_samples(_configured_batch(job), lambda values: _configured_batch(with_values(job, values)))
+        elif usual := global_batch(solo):
+            alone = self._solo | _NO_TEST_SCORE | {"run.eval_at_start": False}
+            grid.check_samples(usual, lambda values: global_batch(self._train("tuned value", alone | values)))
 
     def _try_built_in(self) -> Outcome:
         # The batch size is in the configuration, so one process is enough, unless the probe exists.
@@ -253,6 +264,10 @@ class _Prober:
                 if (weights - same).norm() <= _ROUNDING * (weights - other).norm():
                     return "train.batch_multiplier"
         return None
+
+
+def _configured_batch(job: LoadedConfig[RunConfig]) -> int:
+    return getattr(job.config.data, "batch_size", 1) * job.config.train.grad_accum_steps
 
 
 def _merged_layout(run: RunConfig) -> Settings:

@@ -74,9 +74,9 @@ def with_warmup(worker, counts="epochs", ema=False, accumulates=False):
             (weight * error(model, next(batches))).backward()
         optimizer.step()
 
-def on_batches(worker):
+def on_batches(worker, rows=4, held_out="test"):
     x = torch.randn(512, 16)
-    batches, model = worker.batches(x, batch_size=4, per_process=True), torch.nn.Linear(16, 16)
+    batches, model = worker.batches(x, batch_size=rows, per_process=True), torch.nn.Linear(16, 16)
     optimizer = torch.optim.SGD(model.parameters(), 0.5)
     model = worker.attach(model, optimizer, evaluate=lambda model: {"loss": (model(x) - x).square().mean()})
     for _ in worker.steps():
@@ -338,10 +338,11 @@ def test_a_value_for_a_row_that_is_not_trained_is_refused_before_the_rows_train(
 @pytest.mark.parametrize(
     ("method", "tuned", "message"),
     [
-        ("DDP", "data.batch_size=8,16", "got data.batch_size, which the comparison sets for DDP"),
+        ("DDP", "data.batch_size=16", "got data.batch_size, which the comparison sets for DDP"),
         ("one gpu", "one gpu:optimizer.schedule.warmup=1", "warmup, which the comparison sets for One GPU"),
-        ("one gpu", "train.grad_accum_steps=1,2", "which the comparison sets for One GPU (accumulation)"),
-        ("gosgd", "gosgd:train.grad_accum_steps=4", "got 64 samples per step for GoSGD, expected the job's 16"),
+        ("one gpu", "train.grad_accum_steps=1", "which the comparison sets for One GPU (accumulation)"),
+        ("gosgd", "gosgd:train.grad_accum_steps=4", "got 64 samples per step with train.grad_accum_steps=4"),
+        ("gosgd", "data.batch_size=16,64", "got 64 samples per step with data.batch_size=64, expected the job's 16"),
         ("gosgd", "gosgd:train.orthogonalize=true", "expected the same optimizer in all rows"),
     ],
 )
@@ -351,6 +352,15 @@ def test_tuning_that_would_make_the_rows_unequal_is_refused_before_they_train(me
     assert forked(["compare", *job, "optimizer.schedule={name: cosine, warmup: 2}", *cluster, "--tune", tuned]) == 2
     assert message in capfd.readouterr().err
     assert not list(Path("runs").glob("*/*seed*"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tuned", ["gosgd:loop.rows=16", "loop.rows=4,16"])
+def test_tuning_cannot_give_a_loop_more_samples_in_the_same_time(tuned):
+    job = "loop={name: 'regression:on_batches'}", "train.steps=10"
+    _, _, err = compare(*job, "--methods=gosgd,none", "--tune", tuned, code=2)
+    assert "--tune: got 16 samples per step with loop.rows=16, expected the job's 4" in err
+    assert not list(Path("runs/job").glob("*seed*"))
 
 
 @pytest.mark.slow
