@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from gosgd.configs.loader import LoadedConfig, with_values
 from gosgd.configs.yaml_document import parse
-from gosgd.launch.experiments.compare.rows import DEFAULT, THIS_JOB, select_rows
+from gosgd.launch.experiments.compare.rows import DEFAULT, THIS_JOB, as_overrides, select_rows
 from gosgd.launch.experiments.sweep.combinations import Settings, check_tuning_of_loop
 from gosgd.launch.experiments.sweep.values import parse_axis
 from gosgd.launch.jobs.yaml_plan import check_settings
@@ -64,10 +64,10 @@ class Grid(NamedTuple):
         shared = [{key: value} for key, values in self.values.items() for value in values]
         for settings in (*shared, *self.rows.values()):
             if (samples := samples_with(settings)) not in (0, usual):
-                words = " ".join(f"{key}={value}" for key, value in settings.items())
                 raise UserError(
-                    f"--tune: got {samples} samples per step with {words}, expected the job's {usual}, because a step"
-                    " takes the same simulated time; compare another batch size separately, with its own --step-time"
+                    f"--tune: got {samples} samples per step with {as_overrides(settings)}, expected the job's {usual},"
+                    " because a step takes the same simulated time; compare another batch size separately, with its"
+                    " own --step-time"
                 )
 
     def own_values(self, method: str, settings: Settings) -> Settings:

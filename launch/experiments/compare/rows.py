@@ -2,9 +2,11 @@
 
 import math
 import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from gosgd.configs.loader import dump_value
 from gosgd.gossip.methods import METHODS
 from gosgd.launch.experiments.sweep.combinations import Settings
 from gosgd.trainers.config import RunConfig
@@ -143,3 +145,8 @@ class Row:
     def measured(self, seconds: float) -> Row:
         """Return the row with the step time of a run that has taken these seconds."""
         return replace(self, step_s=seconds / self.steps)
+
+
+def as_overrides(settings: Settings) -> str:
+    """Return the settings as a user would type them on the command line."""
+    return " ".join(f"{key}={shlex.quote(dump_value(value))}" for key, value in settings.items())

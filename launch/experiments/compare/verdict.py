@@ -12,7 +12,7 @@ from gosgd.launch.experiments.compare.planner import Planner
 from gosgd.launch.experiments.compare.probe import JobProbe, global_batch
 from gosgd.launch.experiments.compare.real_job import RealJob
 from gosgd.launch.experiments.compare.results import OUTRUN, Result, SpeedUp
-from gosgd.launch.experiments.compare.rows import DDP, DDP_BF16, NO_COMMUNICATION, ONE_GPU, ONE_NODE
+from gosgd.launch.experiments.compare.rows import DDP, DDP_BF16, NO_COMMUNICATION, ONE_GPU, ONE_NODE, as_overrides
 from gosgd.launch.experiments.report.groups import group_runs
 from gosgd.launch.experiments.report.notes import optimizer_notes
 from gosgd.launch.experiments.report.run_reader import RunData
@@ -358,7 +358,7 @@ def _how_to_train(findings: Findings, settings: Settings, job_file: Path) -> Ite
     winner, path = findings.winner, shlex.quote(str(job_file))
     if findings.tuned and (findings.real.is_shrunken or findings.is_stand_in):
         yield (
-            f"{winner.name} was compared with {_as_overrides(findings.tuned)}. The real job keeps its own,"
+            f"{winner.name} was compared with {as_overrides(findings.tuned)}. The real job keeps its own,"
             " because the best values depend on the model's size and the duration."
         )
     if not findings.is_valid:
@@ -377,12 +377,8 @@ def _how_to_train(findings: Findings, settings: Settings, job_file: Path) -> Ite
         if "data.batch_size" in untuned:  # the real job has its own
             factor = untuned.pop("data.batch_size") // findings.real.job.config.data.batch_size
             yield f"Multiply the real job's data.batch_size by {factor}, so that each GPU keeps its batch."
-        yield f"This job stands in for a larger one, to which you add: {_as_overrides(untuned)}"
+        yield f"This job stands in for a larger one, to which you add: {as_overrides(untuned)}"
     elif winner.row.method.startswith((ONE_GPU, NO_COMMUNICATION)):
         yield f"To train it: gosgd train {path}"
     else:
         yield f"To train it: gosgd launch slurm {path}"
-
-
-def _as_overrides(settings: Settings) -> str:
-    return " ".join(f"{key}={shlex.quote(dump_value(value))}" for key, value in settings.items())
