@@ -137,7 +137,7 @@ class Exchange(ABC):
         self.added = AddedTensorSearch(job, AddedTensorFinder(flat, self.modules))
         self.counter: StepCounter = StepCounter(self)
         self.hooks: TrainingHooks = TrainingHooks(self)
-        self.loads: LoadHandler = LoadHandler(self)
+        self.loads: LoadHandler = LoadHandler(self, self.hooks)
         self.snapshots: Snapshots = self.snapshots_class(self, self.counter)
         self.resumption: Resumption = self.resumption_class(self, self.snapshots)
         self.departure: Departure = self.departure_class(self, self.snapshots, self.loads, self.hooks)

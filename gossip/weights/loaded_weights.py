@@ -49,6 +49,7 @@ class LoadWatch:
         self._checksums: dict[int, int | None] = {}  # before the first load; None after a write in place
         self._buffer_checksums: dict[int, Tensor] = {}  # as loaded, since the next forward pass changes buffers
         self._disturbed: set[int] = set()  # tensors whose samples the script had changed before it loaded them
+        self._written: set[int] = set()  # parameters whose version counters the script has advanced in this step
         self._streaks: Counter[int] = Counter()
         self._loaded_in_step: set[int] = set()
         self._possible_habits: set[int] = set()
@@ -104,6 +105,8 @@ class LoadWatch:
     def observe(self) -> None:
         """Examine the script's changes. Weights that it has put back, as after the evaluation of an EMA, are none."""
         self._jumps.observe()
+        if (versions := self._read_versions()) != self._versions:
+            self._written.update(index for index, version in enumerate(versions) if version != self._versions[index])
         for index, before in self._checksums.items():
             after = int(self._buffer_checksums[index]) if index in self._buffer_checksums else self._checksum(index)
             has_changed = self._has_moved(index) or (index not in self._disturbed and before != after)
@@ -116,7 +119,10 @@ class LoadWatch:
     def skip(self) -> None:
         """Call this after the optimizer or the exchange has changed the weights."""
         self._jumps.skip()
-        self._versions = [tensor.whole._version for tensor in self._flat.tensors[: len(self._flat.parameters)]]
+        self._versions = self._read_versions()
+
+    def _read_versions(self) -> list[int]:
+        return [tensor.whole._version for tensor in self._flat.tensors[: len(self._flat.parameters)]]
 
     @property
     def has_new_loads(self) -> bool:
@@ -148,7 +154,7 @@ class LoadWatch:
         self._possible_habits -= single_loads
         return bool(single_loads)
 
-    def end_step(self, is_last: bool) -> list[int]:
+    def end_step(self, is_last: bool, has_missed_update: bool) -> list[int]:
         """Return the parameters that the script has recently changed abruptly without loading them."""
         self._streaks = Counter({index: self._streaks[index] + 1 for index in self._loaded_in_step})
         self._loaded_in_step = set()
@@ -156,7 +162,12 @@ class LoadWatch:
         if self._overlooks_step:
             self._overlooks_step = False
             self._jumps.forget(range(len(self._jumps.change)))
-        return self._jumps.end_step(is_last)
+        written, self._written = self._written, set()
+        if is_last or not has_missed_update:
+            return self._jumps.end_step(is_last)
+        # The replay of a CUDA graph looks like the script's own change, except that it advances no version counter.
+        self._versions = self._read_versions()
+        return self._jumps.end_step(is_last, suspects=[index in written for index in range(len(self._versions))])
 
     def warn(self, event: str) -> None:
         if not self._has_warned:

@@ -1,6 +1,6 @@
 """Detects abrupt changes that a script makes to the parameters outside the optimizer, such as the reset of a layer."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -33,7 +33,8 @@ class JumpDetector:
         self._indices = torch.cat(indices).to(flat.vector.device)
         self.change = flat.vector.new_zeros(len(indices), _SAMPLE_SIZE)
         self.skip()
-        self._history = [(self._sample, self.change)] * 2
+        self._all = torch.ones(len(indices), dtype=torch.bool, device="cpu")
+        self._history = [(self._sample, self.change, self._all)] * 2
         self._jumps = flat.vector.new_zeros(len(indices), dtype=torch.float32)
         self._any_jump: AsyncRms | None = None
 
@@ -56,12 +57,17 @@ class JumpDetector:
     def _read(self) -> Tensor:
         return self._vector.index_select(0, self._indices).view(-1, _SAMPLE_SIZE)
 
-    def end_step(self, is_last: bool) -> list[int]:
-        """Return the indices of the parameters that have jumped. Steps are examined in batches, so this comes late."""
-        self._history.append((self._sample, self.change))
+    def end_step(self, is_last: bool, suspects: Sequence[bool] | None = None) -> list[int]:
+        """Return the indices of the parameters that have jumped. Steps are examined in batches, so this comes late.
+
+        Args:
+            suspects: for each parameter, whether the script can have changed it in this step. By default it can.
+        """
+        is_suspect = self._all if suspects is None else torch.tensor(suspects, device="cpu")
+        self._history.append((self._sample, self.change, is_suspect))
         self.change = self._earlier_change = torch.zeros_like(self.change)
         if is_last:
-            self._history.append((self._sample, self.change))
+            self._history.append((self._sample, self.change, is_suspect))
         if is_last or len(self._history) >= _BATCH_STEPS:
             self._examine_history()
         if self._any_jump is None or not (is_last or self._any_jump.ready()):
@@ -73,7 +79,8 @@ class JumpDetector:
         return jumps.nonzero().flatten().tolist()
 
     def _examine_history(self) -> None:
-        samples, changes = (torch.stack(column).float() for column in zip(*self._history, strict=True))
+        samples, changes, is_suspect = (torch.stack(column) for column in zip(*self._history, strict=True))
+        samples, changes = samples.float(), changes.float()
         del self._history[:-3]  # a step is compared with its neighbours
         by_training = (samples[1:] - samples[:-1] - changes[1:]).norm(dim=2)
         by_script = changes[1:].norm(dim=2)
@@ -81,5 +88,6 @@ class JumpDetector:
         # Clipping and pruning take back at most what training has just added, except when they begin.
         usual = by_training[:-2] + by_training[1:-1] + _MIN_GROWTH * before
         begins = (before == 0) & (after > 0)
-        self._jumps += ((now > usual + _MIN_JUMP * samples[1:-2].norm(dim=2)) & ~begins).sum(0)
+        is_abrupt = (now > usual + _MIN_JUMP * samples[1:-2].norm(dim=2)) & ~begins
+        self._jumps += (is_abrupt & is_suspect[2:-1].to(is_abrupt.device, non_blocking=True)).sum(0)
         self._any_jump = AsyncRms(self._jumps, event_recorder(self._jumps))

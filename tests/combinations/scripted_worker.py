@@ -43,6 +43,13 @@ class ScriptedWorker:
                 getattr(self, habit)()
         return self.weights()
 
+    def replay(self, scales):
+        """Update as the replay of a CUDA graph does, which runs no hook and changes no version counter."""
+        for scale in scales:
+            for name, parameter in self.model.named_parameters():
+                parameter.data -= scale * values(self.exchange.steps)[name].to(parameter)
+            self.exchange.step()
+
     def unfreeze(self):
         self.model.requires_grad_(True)
 

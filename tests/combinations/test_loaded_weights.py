@@ -334,6 +334,19 @@ def test_loading_in_every_step_keeps_the_outer_momentum(alone):
     assert distance([alone.train(8, 1.0, "clip")], expected) == 0
 
 
+def test_a_large_update_that_a_graph_replays_is_training(alone):
+    alone.model.body.weight.detach().clamp_(-100, 100)
+    alone.replay([0.001] * 3 + [0.5] + [0.001] * 20 + [0.5] * 20)
+    assert not alone.warnings()
+
+
+def test_a_reset_between_replays_of_a_graph_stops_the_job(alone):
+    alone.replay([0.001] * 3)
+    alone.model.head.reset_parameters()
+    with pytest.raises(ValueError, match=r"'head\.weight' was changed abruptly"):
+        alone.replay([0.001] * 20)
+
+
 def test_copies_of_the_model_do_not_refer_to_gosgd(alone):
     assert b"gosgd" not in pickle.dumps(alone.model)
     duplicate = copy.deepcopy(alone.model)

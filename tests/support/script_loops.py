@@ -337,11 +337,11 @@ def captured(worker):
 
 
 class ImitatedGraph:
-    """Like a CUDA graph of an Adam step, it calls no hook of the optimizer, and holds addresses instead of tensors."""
+    """Like a CUDA graph of an Adam step, it holds only addresses, calls no hook, and changes no version counter."""
 
     def __init__(self, model, optimizer, batch):
         self._graph = object.__new__(torch.cuda.CUDAGraph)
-        self._weights = {name: one.detach().requires_grad_() for name, one in model.named_parameters()}
+        self._weights = {name: one.data.requires_grad_() for name, one in model.named_parameters()}
         self._model, self._batch, self._lr = copy.deepcopy(model), batch, optimizer.param_groups[0]["lr"]
         states = [optimizer.state[one] for one in model.parameters()]
         self._state = {key: [state[key] for state in states] for key in states[0]}

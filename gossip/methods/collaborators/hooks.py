@@ -25,6 +25,7 @@ class TrainingHooks:
         callees = nn.ModuleList(exchange.modules).modules() if exchange.job.shard is None else exchange.modules
         self._start_hook = BeforeTrainingPass(callees, lambda: exchange.status.started or exchange.start())
         self.handles: list[RemovableHandle] = []
+        self._follows_updates = self._has_seen_update = False
 
     def defer_start(self) -> None:
         """Disable the automatic call to `start` in the first forward pass or update."""
@@ -43,10 +44,20 @@ class TrainingHooks:
         if self._starts_itself and not exchange.status.started:
             self.handles.append(register_eager_pre_hook(optimizer, self._start_before_update))
         if exchange.watches_loads and not exchange.options.averages_gradients:
+            self._follows_updates = True
             self.handles += [
                 register_eager_pre_hook(optimizer, lambda *_: exchange.flat.before_write()),
-                register_eager_post_hook(optimizer, lambda *_: exchange.flat.after_write()),
+                register_eager_post_hook(optimizer, self._after_update),
             ]
+
+    def _after_update(self, *_: object) -> None:
+        self._has_seen_update = True
+        self._exchange.flat.after_write()
+
+    def take_missed_update(self) -> bool:
+        """Return whether no followed optimizer has run its hooks since the last call, as when a graph is replayed."""
+        has_seen_update, self._has_seen_update = self._has_seen_update, False
+        return self._follows_updates and not has_seen_update
 
     def step_after(self, optimizer: Optimizer) -> None:
         """Call the exchange's `step` after every step of `optimizer`."""

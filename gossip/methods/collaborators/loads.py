@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from gosgd.gossip.methods.collaborators.hooks import TrainingHooks
 from gosgd.gossip.methods.collaborators.participant import Participant
 from gosgd.gossip.weights.loaded_weights import LoadWatch
 
@@ -18,8 +19,8 @@ class LoadHandler:
         watch: notices loads, from `begin` on.
     """
 
-    def __init__(self, exchange: Participant) -> None:
-        self._exchange = exchange
+    def __init__(self, exchange: Participant, hooks: TrainingHooks) -> None:
+        self._exchange, self._hooks = exchange, hooks
         self.adopt: Callable[[dict[int, bool], bool], list[int]] | None = None
         self.keeps_overwrites: bool | None = False
         self.are_kept, self.has_outer_optimizer = True, False
@@ -47,7 +48,7 @@ class LoadHandler:
             self.reject(f"weights were loaded around step {exchange.steps}")
         elif unkept and (is_last or not ends_step or not rejects_loads):
             watch.warn(f"weights were loaded at step {exchange.steps}")
-        if ends_step and (jumped := watch.end_step(is_last)):
+        if ends_step and (jumped := watch.end_step(is_last, self._hooks.take_missed_update())):
             self._report_jumps(jumped, is_last)
 
     def settle_if_new(self) -> None:
