@@ -47,7 +47,8 @@ class LoadWatch:
         self._added_loads: set[str] = set()
         self._has_warned = False
         self._checksums: dict[int, int | None] = {}  # before the first load; None after a write in place
-        self._buffer_checksums: dict[int, Tensor] = {}  # as loaded, since the next forward pass changes buffers
+        self._loaded_checksums: dict[int, Tensor] = {}  # of tensors that training may change before the next `observe`
+        self._replays = False  # whether the last step ran no optimizer hook, like the replay of a CUDA graph
         self._disturbed: set[int] = set()  # tensors whose samples the script had changed before it loaded them
         self._written: set[int] = set()  # parameters whose version counters the script has advanced in this step
         self._streaks: Counter[int] = Counter()
@@ -78,8 +79,8 @@ class LoadWatch:
         self._jumps.observe()
         self._added_checksums = self._added_checksums or self._checksum_added_tensors()
         for index, value in values.items():
-            if index >= len(self._flat.parameters) and isinstance(value, Tensor):
-                self._buffer_checksums[index] = checksum(value.to(self._flat.vector.dtype))
+            if (index >= len(self._flat.parameters) or self._replays) and isinstance(value, Tensor):
+                self._loaded_checksums[index] = checksum(local_part(value).to(self._flat.tensors[index].whole.dtype))
             self._loaded_in_step.add(index)
             if index not in self._checksums and self._streaks[index] < _MAX_CONSECUTIVE_LOADS:
                 # A state dict shares the model's memory, so editing it has already changed the weights.
@@ -100,7 +101,7 @@ class LoadWatch:
         return {name: int(checksum(tensor)) for name, tensor in self.added_tensors().items()}
 
     def _has_moved(self, index: int) -> bool:
-        return index < len(self._jumps.change) and bool(self._jumps.change[index].any())
+        return not self._replays and index < len(self._jumps.change) and bool(self._jumps.change[index].any())
 
     def observe(self) -> None:
         """Examine the script's changes. Weights that it has put back, as after the evaluation of an EMA, are none."""
@@ -108,13 +109,13 @@ class LoadWatch:
         if (versions := self._read_versions()) != self._versions:
             self._written.update(index for index, version in enumerate(versions) if version != self._versions[index])
         for index, before in self._checksums.items():
-            after = int(self._buffer_checksums[index]) if index in self._buffer_checksums else self._checksum(index)
+            after = int(self._loaded_checksums[index]) if index in self._loaded_checksums else self._checksum(index)
             has_changed = self._has_moved(index) or (index not in self._disturbed and before != after)
             self.loads[index] = has_changed or self.loads.get(index, False)
         if self._added_checksums:
             changed = self._added_checksums.items() - self._checksum_added_tensors().items()
             self._added_loads.update(name for name, _ in changed)
-        self._checksums, self._added_checksums, self._disturbed = {}, {}, set()
+        self._checksums, self._loaded_checksums, self._added_checksums, self._disturbed = {}, {}, {}, set()
 
     def skip(self) -> None:
         """Call this after the optimizer or the exchange has changed the weights."""
@@ -163,6 +164,7 @@ class LoadWatch:
             self._overlooks_step = False
             self._jumps.forget(range(len(self._jumps.change)))
         written, self._written = self._written, set()
+        self._replays = has_missed_update
         if is_last or not has_missed_update:
             return self._jumps.end_step(is_last)
         # The replay of a CUDA graph looks like the script's own change, except that it advances no version counter.

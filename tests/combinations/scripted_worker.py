@@ -43,11 +43,13 @@ class ScriptedWorker:
                 getattr(self, habit)()
         return self.weights()
 
-    def replay(self, scales):
+    def replay(self, scales, before=lambda: None, after=lambda: None):
         """Update as the replay of a CUDA graph does, which runs no hook and changes no version counter."""
         for scale in scales:
+            before()
             for name, parameter in self.model.named_parameters():
                 parameter.data -= scale * values(self.exchange.steps)[name].to(parameter)
+            after()
             self.exchange.step()
 
     def unfreeze(self):

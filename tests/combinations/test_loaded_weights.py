@@ -347,6 +347,26 @@ def test_a_reset_between_replays_of_a_graph_stops_the_job(alone):
         alone.replay([0.001] * 20)
 
 
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_weights_that_are_swapped_in_and_out_around_a_replay_of_a_graph_are_no_load(alone, moment):
+    alone.replay([0.01])
+    alone.save()
+    alone.replay([0.01] * 9)
+    expected = alone.weights()
+    alone.restore()
+    alone.replay([0.01] * 2)
+    alone.replay([0.01], **{moment: alone.evaluate_other_weights})
+    alone.replay([0.01] * 6)
+    assert distance([alone.weights()], expected) == 0
+
+
+def test_weights_that_are_loaded_between_replays_of_a_graph_stay(alone):
+    alone.replay([0.01] * 3)
+    alone.load_state_dict(1)
+    alone.replay([0.0] * 6)
+    assert distance([alone.weights()], values(1)) == 0
+
+
 def test_copies_of_the_model_do_not_refer_to_gosgd(alone):
     assert b"gosgd" not in pickle.dumps(alone.model)
     duplicate = copy.deepcopy(alone.model)
