@@ -275,7 +275,7 @@ def test_each_worker_writes_profiler_trace_including_exchange(tmp_path):
     source = tmp_path / "run.yaml"
     source.write_text(RUN)
     overrides = ("train.profile={start: 5, steps: 4}", "train.precision=bf16", "train.channels_last=true")
-    train(source, tmp_path / "run", 2, *overrides)
+    train(source, tmp_path / "run", 2, *overrides, "train.stop=each")  # or a slow worker takes fewer steps
     for worker in (0, 1):
         text = (tmp_path / "run" / "profile" / f"worker-{worker}.pt.trace.json").read_text()
         names = [event["name"] for event in json.loads(text)["traceEvents"]]
