@@ -101,6 +101,7 @@ class LoadWatch:
         return {name: int(checksum(tensor)) for name, tensor in self.added_tensors().items()}
 
     def _has_moved(self, index: int) -> bool:
+        """Return whether the samples show a change by the script. They cannot while replays move them too."""
         return not self._replays and index < len(self._jumps.change) and bool(self._jumps.change[index].any())
 
     def observe(self) -> None:
